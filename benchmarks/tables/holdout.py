@@ -101,7 +101,8 @@ def main(
     for table, sites, epsilon in product(tables, site_counts, epsilons):
         settings = propose(table, rows, sites, epsilon, holdout)
         generator = np.random.default_rng(len(cases))  # a different seed for each case
-        population = join_columns(list(read_split(table, learner_of(settings).study.table)))
+        training, held_out = read_split(table, learner_of(settings).study.table)
+        population = join_columns([training, held_out])
         lines = table.read_text().splitlines()
         trials: list[Trial] = []
         for _ in range(runs):

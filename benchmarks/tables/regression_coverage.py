@@ -95,6 +95,7 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
     medians = []
     exact_medians = _exact_medians(table, sites)
     for study in range(studies):
+        # `noise_sd` is the noise of all sites together, so their rows can be summed as if they were one site.
         model = fit_sites(table, [_resample(sites, random)], noise_sd, random)
         results = estimate(model)
         by_term = {coefficient.term: coefficient for coefficient in results.coefficients}

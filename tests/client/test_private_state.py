@@ -48,6 +48,7 @@ def test_new_files_are_private_under_any_umask(tmp_path: Path) -> None:
 @pytest.mark.parametrize("mode", [0o755, 0o775, 0o750, 0o701])
 @pytest.mark.parametrize("has_state", [True, False])
 def test_readable_folder_is_restricted_with_one_warning(tmp_path, caplog, mode, has_state):
+    """A folder that is empty or holds state is taken to be fedbucket's own, so its mode may be changed."""
     folder = tmp_path / "state"
     folder.mkdir()
     if has_state:
@@ -63,7 +64,7 @@ def test_readable_folder_is_restricted_with_one_warning(tmp_path, caplog, mode, 
     assert f"{mode:o} to 700" in warning
 
 
-@pytest.mark.parametrize("fault", ["another user's", "no state in it"])
+@pytest.mark.parametrize("fault", ["another user's", "unrelated files"])
 def test_possibly_shared_folder_is_refused_unchanged(tmp_path, monkeypatch, fault):
     tmp_path.chmod(0o755)
     if fault == "another user's":

@@ -75,6 +75,7 @@ def test_one_row_cannot_prevent_an_answer(model, data, extra, seed):
         sites = [open_site(study, ordinary_path), open_site(study, extended_path)]
         for round_, honest in enumerate(states):
             mechanism = mechanism_of(study, "a", round_)
+            # A dishonest parent may send any state, even one with random or non-finite tensors.
             state = layout.dump(hostile_state(honest, generator), {})
             assignment = Assignment(Agreement(federation="study", task="table"), study, round_, state, mechanism, None)
             without, with_ = (site.update(assignment).difference for site in sites)
@@ -103,7 +104,7 @@ def test_unsafe_column_settings_are_refused(column):
 
 
 def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
-    learner = learner_for(StudyParameters(table_of({"age": NUMERIC}), 2, 100, 1.0))
+    learner = learner_for(StudyParameters(table_of({"age": NUMERIC}), rounds=2, rows=100, noise_sd=1.0))
     rows = generate_rows(learner.study.table, 21, np.random.default_rng(0))
     sum_rows = learner.sum_rows
     faulty_row = 13
@@ -131,7 +132,7 @@ def test_a_card_does_not_show_who_meets_the_criteria(tmp_path):
         draft = Draft(tmp_path / "client.toml", 'id = "a"\ndata = "rows.csv"')
         _, examples = check_data(draft, invitation, None)
         declared.add(examples)
-    assert declared == {30}
+    assert declared == {30}  # the estimated training rows, rounded up to tens
 
 
 def test_misspelled_class_is_refused(tmp_path):

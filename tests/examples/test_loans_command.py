@@ -17,7 +17,7 @@ def test_every_loan_goes_to_one_lender_or_to_the_test_set(split):
     parts = [*clients.values(), test]
     assert sum(map(len, parts)) == 1000
     assert sum(part.targets.sum() for part in parts) == 300
-    assert test.inputs.shape[1] == 43
+    assert test.inputs.shape[1] == 43  # the number of inputs of the model in task.py
 
 
 @pytest.mark.slow

@@ -170,6 +170,7 @@ def test_earlier_examples_still_fit_the_modules(root: Path):
 def test_azure_app_is_not_changed_outside_its_plan():
     """Otherwise every apply would change the app, and every change replaces its instances."""
     sources = "\n".join(path.read_text(encoding="utf-8") for path in INFRA.glob("modules/*azure*/*.tf"))
+    # The azurerm resource for a function app rewrites the setting AzureWebJobsStorage at every apply.
     assert "azurerm_function_app" not in sources
     assert "appsettings" not in sources
     assert re.findall(r"az functionapp [\w -]+", sources) == [
@@ -191,7 +192,8 @@ def test_all_folders_ask_for_the_same_versions():
             terraform_versions.add(requirement["version"])
 
     providers = {name for name, _ in provider_versions}
-    assert len(provider_versions) == len(providers) == 5
+    assert len(providers) == 5
+    assert len(provider_versions) == len(providers), "each provider must have only one version"
     assert len(terraform_versions) == 1
 
 
@@ -206,6 +208,7 @@ def test_shared_inputs_reach_every_submodule(module: Path):
 
 
 def test_a_key_does_not_replace_an_existing_image_repository():
+    """A change of the encryption key would otherwise replace the repository, and so delete its images."""
     images = blocks(INFRA / "modules" / "functions-gcp", "resource")["google_artifact_registry_repository.images"]
     assert [text_of(attribute) for attribute in images["lifecycle"][0]["ignore_changes"]] == ["kms_key_name"]
 

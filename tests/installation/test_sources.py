@@ -87,7 +87,7 @@ def test_every_source_installs_the_same_files(source, install, tmp_path):
 @pytest.mark.parametrize("side", ["parent", "client"])
 def test_function_zip_is_self_contained(cloud, side, install, tmp_path):
     """The libraries come from the test environment. `python -S` hides that environment's editable fedbucket."""
-    function_zips(install(NO_EXTRAS))
+    function_zips(install(NO_EXTRAS))  # builds the zips in the folder zips/
     with ZipFile(install(NO_EXTRAS).folder / f"zips/{cloud}-{side}.zip") as content:
         content.extractall(tmp_path)
     libraries = [path for path in sys.path if path.endswith("site-packages")]

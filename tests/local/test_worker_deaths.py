@@ -11,7 +11,7 @@ from fedbucket.local.simulator import Simulator
 from fedbucket.protocol.errors import RunStopped
 from tests.support.studies.member_folders import run
 
-SITES = 22
+SITES = 22  # a run stops after 8 deaths, so it would stop if each site's lost job counted as a death
 
 
 class Resubmitted(BaseException):

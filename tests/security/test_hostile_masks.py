@@ -72,7 +72,7 @@ def test_receipt_names_the_validated_bytes(
         bucket.create(name, data)
     original = bucket.read(str(key))
     read_counter = count()
-    with mapped(tmp_path / str(key)) as write:
+    with mapped(tmp_path / str(key)) as write:  # writes through a memory map
 
         def before(call: str) -> int:
             if call == f"read_into {key}" and next(read_counter) == reads_before_swap:
@@ -140,7 +140,7 @@ def test_invalid_answer_is_ignored(change: Any) -> None:
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     outcome = str(keys.Outcome("orchard", 0))
     assert sorted(Outcome.from_bytes(federation.parent_bucket.read(outcome), outcome).answers) == HONEST
-    assert len(federation.models) == 2
+    assert len(federation.models) == 2  # the initial model and the result of round 0
 
 
 def test_harmless_complaint_excludes_nobody() -> None:
@@ -173,6 +173,7 @@ def test_broken_inbox_does_not_block_unmasking(monkeypatch: pytest.MonkeyPatch) 
         federation.sweep_parent()
     for client in HONEST:
         client_rounds.unmask(federation.client(client), "orchard", 0)
+    # Another call may take the round over only after the time limit of the call that failed.
     federation.clock.advance(federation.parent.time_limit)
     federation.sweep_parent()
-    assert len(federation.models) == 2
+    assert len(federation.models) == 2  # the initial model and the result of round 0

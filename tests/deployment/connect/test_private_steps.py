@@ -90,6 +90,7 @@ def test_dp_sgd_takes_a_module_but_no_gradients(tmp_path):
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("options", [(), ("--epsilon", 4)])
 def test_other_studies_refuse_the_calls(tmp_path, call, options):
+    """Neither study protects each example: that needs `--protect example` as well as `--epsilon`."""
     with pytest.raises(TaskError, match="--protect example"):
         answer(poll(Federation(tmp_path, *options, initial=ZEROS).connect()), call, draw_rows(10))
 
@@ -180,7 +181,7 @@ def test_each_example_appears_once_in_shuffled_nested_batches(tmp_path):
     assert list(seen[seen > 1]) != list(range(2, 100))
     weights = poll(federation.connect()).weights_like(template)
     assert (weights["net"][0]["w"] < 0).all()
-    assert list(weights["batch_stats"]["mean"]) == [3, 3]
+    assert list(weights["batch_stats"]["mean"]) == [3, 3]  # running statistics are not trained, despite their gradient
 
 
 @pytest.mark.lengthy

@@ -1,4 +1,8 @@
-"""Rounds on a secret Poisson sample: their step, their noise, and their ε, which is compared with dp-accounting's."""
+"""Rounds on a secret Poisson sample: their step, their noise, and their ε, which is compared with dp-accounting's.
+
+By default, a study has three sites, two rounds, ε = 4 and secure aggregation. `epsilon_if_masks_fail` is the larger ε
+that still holds if secure aggregation fails.
+"""
 
 import json
 import math
@@ -40,7 +44,7 @@ def test_step_sums_a_fresh_sample_over_its_expected_size(tmp_path, call):
 
 def test_warning_reports_the_sample_size(tmp_path, caplog):
     inputs, targets = draw_rows(300)
-    inputs[100:] = np.nan
+    inputs[100:] = np.nan  # causes the warning that examples count as 0
     compute_step(start(tmp_path, *SAMPLED), "train", (inputs, targets))
     sampled = re.findall(r"of (\d+) examples count as 0", caplog.text)[-1]
     assert int(sampled) == pytest.approx(0.25 * 300, abs=40)
@@ -79,6 +83,7 @@ def test_ledger_records_both_epsilons(tmp_path):
     (event,) = json.loads((tmp_path / "north/ledger/data/000001.json").read_text())["events"]
     assert event == {"kind": "sampled-steps", "sampling_probability": 0.25, "noise_multiplier": multiplier, "steps": 1}
 
+    # A separate note records that the sites share the noise. Without that note, the ledger must be refused.
     next(tmp_path.glob("north/ledger/data.notes/*.shared-noise.json")).unlink()
     with pytest.raises(LedgerError, match="shared-noise"):
         Ledger(federation.connect().state, "data").chain()
@@ -134,6 +139,7 @@ def propose(folder, sites, examples, *options):
     ("sites", "probability", "expected"), [(3, 0.1, 7.3), (10, 1, 15), (10, 0.2, 22), (20, 0.1, 92)]
 )
 def test_epsilon_if_masks_fail(tmp_path, sites, probability, expected):
+    """With more sites, each adds a smaller part of the noise, so its unmasked update reveals more."""
     settings = propose(tmp_path, sites, 5000, "--sampling-probability", probability)
     assert epsilon_if_masks_fail(settings) == pytest.approx(expected, rel=0.03)
 
@@ -142,6 +148,11 @@ def test_epsilon_if_masks_fail(tmp_path, sites, probability, expected):
     ("sites", "examples", "probability"), [(3, 3000, 1), (2, 5000, 0.1), (3, 4000, 0.1), (20, 500, 0.3)]
 )
 def test_default_sampling_probability(tmp_path, sites, examples, probability):
+    """`new` proposes sampling only from 10,000 examples in total.
+
+    It prefers 0.1, but takes a larger probability if sampling would raise `epsilon_if_masks_fail` by more than half.
+    That happens with 20 sites.
+    """
     assert propose(tmp_path, sites, examples).privacy.round_sampling_rate == probability
 
 

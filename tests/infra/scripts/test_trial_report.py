@@ -79,7 +79,7 @@ def fail_at(trial, step):
     if step == "prepare the folder":
         (trial.work / "region").mkdir(parents=True)  # a folder where the script expects a file
     if step == "deploy the agreement":
-        return trial.run(FAILS=" apply ", SUCCEEDS="1", SAYS="the cause")
+        return trial.run(FAILS=" apply ", SUCCEEDS="1", SAYS="the cause")  # the first apply is the step "deploy"
     return trial.run(FAILS=STEPS[trial.script][step], SAYS="the cause")
 
 
@@ -135,6 +135,7 @@ def test_a_fault_that_doctor_finds_is_shown_after_a_success(tmp_path):
 
 
 def test_an_interrupted_trial_reports_without_waiting_for_doctor(tmp_path):
+    """The stand-in for `fedbucket verify` sends SIGNAL to the script."""
     trial = Trial(tmp_path)
     assert trial.run(SIGNAL="TERM").returncode == 130  # the script's exit code for an interruption
     assert read_steps(trial.report)[-1] == ("verify the models", "interrupted")

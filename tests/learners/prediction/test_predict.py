@@ -78,7 +78,7 @@ def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
     assert "'age': 2 of 7 values missing" in done.stderr
     assert "ε = 4" in done.stderr
     assert "\x1b" not in done.stderr
-    assert len(done.stdout.splitlines()) == 8
+    assert len(done.stdout.splitlines()) == 1 + 7  # the header and the rows
 
 
 def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
@@ -138,9 +138,12 @@ def test_a_line_break_in_kept_text_does_not_start_a_row(trained, tmp_path):
     ],
 )
 def test_empty_rows_and_single_columns_are_read(tmp_path, text, cells):
+    """A blank line is an empty cell in a table of one column, except at the end. A wider table skips blank lines."""
     path = tmp_path / "new.csv"
     path.write_text(text)
-    assert list(read_text_blocks_to_score(path, ["age"])) == [({"age": cells}, {})]
+    ((inputs, kept_columns),) = read_text_blocks_to_score(path, ["age"])
+    assert inputs == {"age": cells}
+    assert kept_columns == {}
 
 
 def test_a_model_without_a_fitted_round_is_refused(trained, awkward):
@@ -172,4 +175,4 @@ def test_a_pipe_is_scored_without_torch(trained, model):
     code = "import sys; sys.modules['torch'] = None; from fedbucket.ui.cli import main; main()"
     command = [sys.executable, "-c", code, "predict", trained(model), "/dev/stdin"]
     process = subprocess.run(command, input=AWKWARD, capture_output=True, text=True, check=True)
-    assert len(process.stdout.splitlines()) == 8
+    assert len(process.stdout.splitlines()) == 1 + 7  # the header and the rows

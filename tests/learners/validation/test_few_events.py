@@ -26,7 +26,7 @@ def site_with(events):
 
 def validate(table, sites, epsilon=None):
     results = run_study(table, sites, epsilon, np.random.default_rng(0))
-    return ValidationResults(results[ALL], {site: results[site] for site in sites}, {}, "rows", ())
+    return ValidationResults(results[ALL], {site: results[site] for site in sites}, groups={}, unit="rows", notes=())
 
 
 @pytest.mark.parametrize("events", [0, 1, 4, 20, 99])
@@ -58,7 +58,7 @@ def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
     assert np.mean(covers["share"]) >= 0.91
 
 
-@pytest.mark.parametrize("section", [{}, {"time": "t", "horizon": 1.0}])
+@pytest.mark.parametrize("section", [{}, {"time": "t", "horizon": 1.0}], ids=["binary", "survival"])
 @pytest.mark.parametrize("few_events", [4, 0])
 def test_summary_with_a_failing_site_matches_statsmodels(few_events, section):
     """The model predicts 60 events at each site, but one site has only `few_events`."""
@@ -83,6 +83,7 @@ def test_private_summary_includes_a_site_without_events():
     )
     assert results.sites["site-0"].figures[RATIO].high < 0.4
     assert results.summarise(RATIO).i_squared > 0.5
+    # An AUC needs events, so the summary of the AUC does leave this site out.
     fields = results.to_fields()
     assert list(fields["validation"]["not_in_summary"]["auc"]) == ["site-0"]
     auc_table = next(table for table in fields["tables"] if table["name"] == "auc-by-site")

@@ -17,7 +17,7 @@ JSON = (("Content-Type", "application/json"),)
 
 @pytest.fixture
 def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Site]]:
-    """Fake Google services by host name, which a test may replace."""
+    """Fake Google services by host name, which a test may replace. A proxy on loopback serves them."""
     metadata = Metadata(Issuer("https://accounts.google.com"))
     services: dict[str, Site] = dict.fromkeys(("metadata.google.internal", "169.254.169.254"), metadata)
     services |= dict.fromkeys(("storage.googleapis.com", "oauth2.googleapis.com"), lambda _: HttpResponse(502))

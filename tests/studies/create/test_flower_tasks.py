@@ -61,7 +61,7 @@ def test_numpy_task_ignores_classes_imported_from_torch(load_template):
 
 def test_torch_task_ignores_classes_imported_from_torch(load_template):
     task = load_template("flower_task.py", ONE_MODEL)
-    assert isinstance(task.model(), task.code.Net)
+    assert isinstance(task.model(), task.code.Net)  # `task.code` is the app's module
 
 
 def test_two_models_of_the_app_are_refused(load_template):

@@ -54,8 +54,9 @@ class Minio:
         """Create a user with the policy in a file, and return the user's environment variables."""
         secret = secrets.token_hex(16)
         self.mc("admin", "user", "add", "store", user, secret)
-        self.mc("admin", "policy", "create", "store", user, str(policy))
-        self.mc("admin", "policy", "attach", "store", user, "--user", user)
+        policy_name = user
+        self.mc("admin", "policy", "create", "store", policy_name, str(policy))
+        self.mc("admin", "policy", "attach", "store", policy_name, "--user", user)
         return self.environment(user, secret)
 
 

@@ -71,6 +71,10 @@ def assert_same_rows(source, table, **options):
     ("person", "options"), [(None, {}), (None, {"own_person": "id"}), ("id", {}), ("id", {"per_person": True})]
 )
 def test_blocks_have_the_rows_sets_weights_and_counts_of_the_table(source, holdout, person, options):
+    """`person` is the study's person column, and `own_person` is a person column that the site names itself.
+
+    With `per_person`, each of a person's k rows has the weight 1/k.
+    """
     table = table_of(INPUTS, holdout=holdout, person=person, **AGED_55_OR_MORE)
     parts = assert_same_rows(source, table, **options)
     assert len(parts) > 3
@@ -130,6 +134,7 @@ def test_a_folder_that_others_can_read_is_refused(source, root):
 
 @pytest.mark.lengthy
 def test_only_abandoned_folders_are_deleted(root):
+    """`Lease.keep` preserves a folder only if the lease is then released, which a killed process never does."""
     kept = Lease(root, "kept")
     kept.keep()
     (kept.path / "rows").touch()

@@ -41,9 +41,9 @@ def test_columns_may_be_named_after_one_of_their_levels(tmp_path, header):
     ("first_line", "names"),
     [
         ("airbag,f,44,dead", "airbag,sex,age,dead"),
-        ("airbag,x,44,dead", "airbag,sex,age,dead"),
-        ("airbag,f,NA,dead", "airbag,sex,age,dead"),
-        ("miller,f,dead", "surname,sex,dead"),
+        ("airbag,x,44,dead", "airbag,sex,age,dead"),  # "x" is not a level of its column
+        ("airbag,f,NA,dead", "airbag,sex,age,dead"),  # no number shows that this line is data
+        ("miller,f,dead", "surname,sex,dead"),  # like a heading, "miller" occurs only once
     ],
 )
 def test_a_first_row_of_data_is_refused(tmp_path, first_line, names):

@@ -222,7 +222,7 @@ def test_ctrl_c_stops_training_and_the_run_resumes(finished: Path) -> None:
     task.write_text(original + sleeping_loss)
     try:
         for marker, signal_number in (
-            (run / ".running", signal.SIGINT),
+            (run / ".running", signal.SIGINT),  # the lock file, which appears before training starts
             (training_marker, signal.SIGINT),
             (training_marker, signal.SIGTERM),
         ):
@@ -266,7 +266,7 @@ def test_corrupt_run_file_is_named_and_recreated(finished: Path, tmp_path: Path,
     assert f"{name}: expected " in message
     assert "`fedbucket run` recreates it" in message
     if name == "rounds.jsonl":
-        log.unlink()
+        log.unlink()  # for this file, the message asks the user to remove it first
     fedbucket("run", finished / "clinic" / "federation.toml", "--out", tmp_path / "copy", cwd=tmp_path)
     assert logged_round_numbers(tmp_path / "copy") == list(range(ROUNDS))
     fedbucket("report", tmp_path / "copy", cwd=tmp_path)
@@ -405,6 +405,7 @@ def test_broken_pipe_is_silent(finished: Path) -> None:
 
 def test_calibrate_refuses_invalid_options(tmp_path: Path) -> None:
     command = ("privacy", "calibrate", "--epsilon", 2, "--delta", 1e-5, "--rounds", 10, "--clip-norm", 1)
+    # The default unit is a whole client. Replacing its data can move its update by twice the clip norm.
     assert "Δ  L2 sensitivity       2" in fedbucket(*command, cwd=tmp_path).stdout
     message = fedbucket(*command, "--examples", 100, cwd=tmp_path, status=2).stderr
     assert "unit client takes neither --examples nor --learning-rate" in message

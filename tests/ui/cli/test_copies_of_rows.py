@@ -100,6 +100,7 @@ def test_ignored_signals_stay_ignored():
 
 
 def test_a_link_beside_an_output_is_not_followed():
+    """The link is named like an abandoned staging folder, which the cleanup would delete."""
     Path("kept").mkdir(0o700)
     Path("kept/table").write_text("a row")
     Path(".fedbucket-staging-link").symlink_to("kept")

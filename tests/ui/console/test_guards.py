@@ -75,6 +75,7 @@ def test_a_declared_proxy_is_answered_with_a_secure_cookie(folders):
     [(None, True), ("null", True), ("http://localhost:81", True), ("http://localhost", False)],
 )
 def test_a_post_needs_the_consoles_origin_and_its_token(folders, alder, origin, has_token):
+    """The console's origin is "http://localhost". Each case has either another origin or a wrong token."""
     form = approval_form(folders, folders.start()) | {"csrf": alder.guard.csrf_token if has_token else "wrong"}
     before = list_files(folders.root)
     for address in list_addresses(alder, "POST"):
@@ -89,7 +90,7 @@ def test_no_get_changes_anything(folders, alder, coordinator):
     for visitor in (alder, coordinator):
         for address in {*list_addresses(visitor, "GET"), *list_addresses(visitor, "POST")}:
             assert visitor.browser.get(address, query_string={"csrf": visitor.guard.csrf_token}).status_code < 500
-    assert alder.get("review").status_code == 405
+    assert alder.get("review").status_code == 405  # the review accepts only POST
     assert list_files(folders.root) == before
 
 
@@ -101,7 +102,7 @@ def test_pages_allow_no_inline_code_and_documents_no_script(folders, alder):
         assert "default-src 'none'" in policy
         assert "frame-ancestors 'none'" in policy
     assert "unsafe" not in page_policy
-    assert "script-src" not in sheet_policy
+    assert "script-src" not in sheet_policy  # so `default-src 'none'` forbids all scripts
     assert alder.overview().headers["Cache-Control"] == "no-store"
 
 

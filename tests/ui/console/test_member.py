@@ -1,6 +1,9 @@
 """A member approves, declines or withdraws in the console, under the same rules as on the command line.
 
 Alder uses `client run`, and birch uses a cloud function.
+
+By default, a study has ε = 4, which takes half of a member's budget of ε = 6. The console refuses a decision with the
+status 409.
 """
 
 import re
@@ -40,6 +43,7 @@ def test_an_approval_records_the_name_and_reserves_the_budget(folders, client):
 
 
 def test_the_fingerprint_is_only_on_its_own_page(folders, alder):
+    """People must get the fingerprint from another member, instead of copying it from the approval page."""
     form = approval_form(folders, folders.start()) | {"fingerprint": "0000"}
     assert folders.fingerprint not in alder.post("review").text + alder.post("approve", **form).text
     assert folders.fingerprint.replace("-", " ") in text(alder.post("fingerprint"))
@@ -100,7 +104,7 @@ def test_a_study_that_ended_during_the_review_is_not_approved(folders, alder):
 
 def test_a_refusal_reaches_the_coordinator_with_its_code(folders, alder, coordinator):
     form = approval_form(folders, folders.start())
-    assert alder.post("decline", **form, code="ready").status_code == 400
+    assert alder.post("decline", **form, code="ready").status_code == 400  # "ready" is the code for an approval
     assert alder.post("decline", **form | {"digest": ""}, code="data").status_code == 409
     assert alder.post("decline", **form, code="data").status_code == 200
     assert "alder declined (data)" in text(coordinator.get())
@@ -140,6 +144,7 @@ def test_a_withdrawal_says_what_it_ends_and_shows_who_decided(folders, alder, qu
 
 
 def test_repeated_rows_get_a_question_and_its_consequence(folders, alder):
+    """The table has 400 rows and only two yes/no columns, so many of its rows are identical."""
     folders.start()
     assert re.search(r"one person\? If so, a person with \d+ rows", text(alder.post("review")))
 

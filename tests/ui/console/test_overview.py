@@ -56,6 +56,7 @@ def test_budget_shows_shares_and_studies_without_dp(alder):
     page = text(alder.overview())
     assert "Covers rows.csv No overall guarantee grove.exact used these data" in page
     assert "For the other studies: 28 % used, nothing reserved, 72 % left" in page
+    # Each study has its ε and its share of the budget. Before rounding, the shares are 6.3 % and 21.4 %.
     assert "grove.b-old 2.0 6 % grove.c-next 4.0 21 % grove.exact No limit" in page
 
 
@@ -89,7 +90,7 @@ def test_studies_are_compared_side_by_side(alder, coordinator):
     for visitor in (alder, coordinator):
         address = f"{visitor.guard.prefix}/compare"
         assert visitor.browser.get(address).text.count('name="study"') == 3  # one choice per finished study
-        assert visitor.browser.get(f"{address}?study=grove.exact&chosen=yes").status_code == 422
+        assert visitor.browser.get(f"{address}?study=grove.exact&chosen=yes").status_code == 422  # only one study
         assert visitor.browser.get(f"{address}?study=grove.exact&study=..").status_code == 404
         page = text(visitor.browser.get(f"{address}?study=grove.exact&study=grove.b-old"))
         assert re.search(r"Exactly\? 800 rows.*No differential privacy.*How many\?.*ε = 2 per row", page)

@@ -70,6 +70,7 @@ def counting_rows(*_):
 
 
 def test_language_model_metrics_shift_the_labels():
+    """Each position predicts the next token, as in the loss that the Hugging Face model computes itself."""
     task = make_task(model=language_model, data=counting_rows)
     module = language_model().eval()
     rows = counting_rows()[::2]  # the rows of length 4, which can be stacked
@@ -83,6 +84,5 @@ def test_language_model_metrics_shift_the_labels():
 @pytest.mark.parametrize("privacy", ["none", "example"])
 def test_a_language_model_trains_on_dicts_with_ignored_labels(privacy):
     settings = study(privacy, 48, rounds=25, learning_rate=0.3 if privacy == "none" else 1.0)
-    assert (
-        final_metrics(make_task(model=language_model, data=counting_rows), settings)["accuracy"] > 0.25
-    )  # chance: 1 in 12
+    metrics = final_metrics(make_task(model=language_model, data=counting_rows), settings)
+    assert metrics["accuracy"] > 0.25  # chance: 1 in 12
