@@ -111,6 +111,7 @@ def readers(address: str) -> dict[str, Read]:
         return response["Body"].read()
 
     def make_store_reader(store: Store) -> Read:
+        # The range server always reports the version "1".
         return lambda offset, buffer: store.read_into("object", offset, buffer, version="1")
 
     sdks = {"google-cloud-storage": google_sdk, "azure-storage-blob": azure_sdk, "boto3": amazon_sdk}

@@ -120,7 +120,7 @@ class _Machines:
         return earliest is current_thread()
 
     def _run_program(self, program: Callable[[], object]) -> None:
-        with self._turn:
+        with self._turn:  # held while the program runs; `_await_turn` releases it while waiting
             self._await_turn()
             try:
                 self.statuses.append(program())

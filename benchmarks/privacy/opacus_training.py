@@ -84,7 +84,7 @@ def _step(
 
 
 def _initial_model(partition: Partition, mechanism: DpSgdMechanism) -> nn.Module:
-    model = partition.task.model(seed=0)
+    model = partition.task.model(seed=0)  # its random weights are replaced by fedbucket's global model 0
     load_into(model, initial_model(partition.task, mechanism.settings))
     return model
 

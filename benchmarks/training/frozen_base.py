@@ -66,7 +66,7 @@ def train(system: str, mib: int) -> None:
 def time_checks(mib: int) -> dict[str, float]:
     """Return the CPU seconds per round of checking that the frozen weights are unchanged.
 
-    The check takes one digest of all frozen tensors, and two checksums of each.
+    The check takes one digest of all frozen tensors, and a checksum of each before and after loading the global model.
     """
     base = list_frozen(Model(mib))
     start = time.process_time()

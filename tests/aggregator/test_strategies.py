@@ -1,4 +1,7 @@
-"""Strategies in whole runs: each follows its paper despite crashes, and stores its state in write-once objects."""
+"""Strategies in whole runs: each follows its paper despite crashes, and stores its state in write-once objects.
+
+`FIRST` is the initial model. Its tensor "steps" is an integer counter, which is not averaged.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -143,7 +146,7 @@ def test_fedadam_by_hand():
     # The new weight is 1 + 0.3·m / (√v + 0.05).
     strategy = settings_of("fedadam").strategy
     model = store_and_open(file_of({"w": np.array([1.0])}, {}))
-    optimizer = fedadam.optimizer(strategy, model, None)
+    optimizer = fedadam.optimizer(strategy, model, before=None)
     new, state = optimizer.step([Piece("w", 0, 1)], np.array([1.0]), np.array([3.0]))
     first_moment = 0.4
     second_moment = 0.40225
@@ -180,6 +183,7 @@ def test_void_rounds_keep_model_and_optimizer_state(name: str):
     for round_ in (1, 2):
         federation.overrides[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
     federation.run()
+    # `void_rounds` counts the consecutive void rounds up to and including this one.
     assert [federation.summary(round_).void_rounds for round_ in range(5)] == [0, 1, 2, 0, 0]
     assert_models(federation, expected_models(name, [PAIR, [], [], PAIR, PAIR]))
     assert federation.folder("rounds/000001/optimizer") == {}
@@ -196,7 +200,10 @@ def test_tolerance_applies_to_the_optimizers_step():
 
 
 def test_optimizer_state_order_and_dtypes():
-    """The state has the model's floating tensors, widest first, in at least float32, with a last axis for m and v."""
+    """The state has the model's floating tensors, in at least float32, with a last axis for m and v.
+
+    They are ordered by their dtype in the model, widest first.
+    """
     model = store_and_open(
         file_of(
             {"a": np.zeros(3, np.float16), "b": np.zeros((2, 2)), "c": np.zeros(2, np.float32), "n": np.zeros(1, int)},
@@ -346,6 +353,7 @@ def test_summary_and_ticket_report_krums_exclusions():
     assert set(summary.norms) == set(FIVE)
     assert [ticket.last for ticket in federation.tickets("cedar")][:2] == [None, "left out"]
     assert [ticket.last for ticket in federation.tickets("alder")][:2] == [None, "averaged"]
+    # By default, Multi-Krum gives the selected updates equal weights.
     expected = {
         name: weighted_mean([(trained_weights(FIRST, client, 0), 1) for client in summary.averaged], name)
         for name in ("layer.weight", "layer.bias")

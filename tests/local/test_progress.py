@@ -19,7 +19,7 @@ def draw_progress(columns: int) -> str:
     """Return the terminal's output in the 13th of 40 rounds, after all ten clients have answered."""
     with terminal(columns) as (out, reader):
         progress = Progress(out, 40)
-        progress.evaluated(11, {"accuracy": 0.788})
+        progress.evaluated(11, {"accuracy": 0.788})  # `Progress` takes round numbers from 0, and prints them from 1
         progress.answered(12, CLIENTS, CLIENTS)
         return os.read(reader, 10_000).decode()
 
@@ -50,7 +50,7 @@ def test_log_gets_a_few_lines_and_the_last_round(rounds: int) -> None:
     for done in range(20):
         progress.step("baselines", done, 20)
     *lines, stage = out.getvalue().splitlines()
-    assert len(lines) == min(rounds, 5)
+    assert len(lines) == min(rounds, 5)  # one line per fifth of the run
     assert re.fullmatch(rf"round {rounds}/{rounds}  accuracy 0\.500  \d+:\d\d left", lines[-1])
     assert stage.startswith("baselines")
 
@@ -73,6 +73,7 @@ def test_logged_warning_has_no_control_codes() -> None:
 
 
 def test_other_metrics_are_shown_without_accuracy() -> None:
+    """A line shows only the accuracy if there is one, and otherwise the first two metrics."""
     out = StringIO()
     progress = Progress(out, 2)
     progress.evaluated(0, {"mse": 0.25, "mae": 0.5, "r2": 0.1})

@@ -60,7 +60,7 @@ def test_parent_waits_to_replace_a_forged_answer() -> None:
     wrong_share = {"birch": honest.shares["cedar"]}
     replace_object(federation, key, honest.model_copy(update={"shares": honest.shares | wrong_share}).to_bytes())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
-    assert len(federation.models) == 1
+    assert len(federation.models) == 1  # only the initial model: three valid answers are too few
     answer_all(federation, ("elm",))
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert sorted(outcome(federation).answers) == list(HONEST)
@@ -89,6 +89,7 @@ def test_unreadable_answer_does_not_block_the_deadline() -> None:
 
 
 def test_a_parent_that_can_read_no_answer_blames_nobody() -> None:
+    """Not all clients can be dishonest, so the parent raises the error instead of declaring the round void."""
     federation = start_unmasking()
     answer_all(federation)
     make_unreadable(federation, *FIVE_CLIENTS)
@@ -141,7 +142,7 @@ def test_replayed_shares_exclude_their_client(change: Change) -> None:
 
     def upload_changed_update() -> None:
         uploaded = client_rounds.train(federation.client("alder"), "orchard", 1)
-        if uploaded is not None:
+        if uploaded is not None:  # None if the round is closed or already answered
             data = federation.parent_bucket.read(str(uploaded))
             tensors = dict(layout.load(data))
             metadata = dict(layout.layout_of(data).metadata)

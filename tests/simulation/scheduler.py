@@ -94,7 +94,7 @@ class Scheduler:
         assert task is not None
         time_left = task.began_at + task.limit - self.now
         self.add(task, min(seconds, time_left))
-        self._scheduler_greenlet.switch()
+        self._scheduler_greenlet.switch()  # returns when the scheduler resumes this task
         if seconds >= time_left:
             task.injected_faults.append("the time limit was reached")
             raise Killed("the time limit was reached")

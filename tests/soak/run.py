@@ -126,7 +126,7 @@ def _disturb(
 
 
 def _wait_for_end(store: Store) -> int:
-    """Wait until the run finishes or stalls, and return the number of its newest model."""
+    """Wait until the run finishes or stalls, and return the number of its newest model, or -1 if it saw none."""
     newest = -1
     last_progress = time.monotonic()
     while time.monotonic() - last_progress < _STALL_TIMEOUT:

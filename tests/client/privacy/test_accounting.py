@@ -98,6 +98,7 @@ def test_large_delta_or_no_events_give_zero_epsilon():
 
 
 def test_composition_adds_the_squares():
+    """`compose` returns μ of Gaussian DP. A release with the noise multiplier z adds 1/z² to μ²."""
     assert compose([2.0, 4.0]) == pytest.approx(math.sqrt(1 / 4 + 1 / 16))
     assert compose([]) == 0.0
     assert compose([1e-200]) == pytest.approx(1e200)

@@ -36,6 +36,7 @@ def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
     parquet.write_table(pa.table({"dose": [1.5, 2.5]}), tmp_path / "a.parquet", compression="zstd")
     (tmp_path / "a.csv").write_text("dose,ward\n3.5,north\n")
     command = [sys.executable, "-B", "-c", PRINT_DOSES_SCRIPT, tmp_path / "a.parquet", tmp_path / "a.csv"]
+    # `python -c` searches its working directory first, so it imports the trimmed pyarrow.
     printed = subprocess.run(command, cwd=tmp_path / LIBRARY_FOLDER, capture_output=True, text=True, check=True).stdout
     assert printed == f"{tmp_path / LIBRARY_FOLDER / 'pyarrow/__init__.py'} ['1.5', '2.5'] ['3.5']\n"
     full = count_shared_library_bytes(tmp_path / "full")

@@ -55,6 +55,8 @@ def test_a_copy_is_accepted_unless_one_of_its_files_differs(encoders, tmp_path, 
 def test_unsafe_or_incomplete_encoders_are_refused(tmp_path):
     pickled = save_encoder(tmp_path / "pickled", "text")
     (pickled / "model.safetensors").rename(pickled / "pytorch_model.bin")
+    # The keys are parts of the expected errors. BigBird is not a supported architecture, and the last configuration
+    # declares two layers although the weights have only one.
     folders = {
         "safetensors": pickled,
         "remote code": save_encoder(tmp_path / "remote", "text", auto_map={"AutoModel": "own.Model"}),
@@ -127,7 +129,7 @@ def test_embedding_resumes_without_repeating_rows(encoders, tmp_path, embedded):
     np.testing.assert_array_equal(function.answer(seconds=1), resumed)
     assert len(embedded) == len(set(embedded)) == 60
     parts = [info.key for info in function.state.list("") if isinstance(keys.parse(info.key), keys.Embeddings)]
-    assert len(parts) == 3
+    assert len(parts) == 3  # the first three calls saved 25, 25 and 10 embeddings
     assert all(key.startswith("skin/checkpoints/") for key in parts)
     function.state.remove(parts[0])
     function.state.remove(parts[1])

@@ -104,7 +104,7 @@ def test_run_holds_at_most_two_copies_of_a_large_base(tmp_path):
     alive_counts = []
 
     def model():
-        # This base takes 18 MiB. A base alive_counts as large above 16 MiB.
+        # This base takes 18 MiB. A base counts as large above 16 MiB.
         module = FrozenBaseModel(torch.ones(9 * 2**20, dtype=torch.bfloat16))
         alive.add(module)
         alive_counts.append(len(alive))
@@ -112,7 +112,7 @@ def test_run_holds_at_most_two_copies_of_a_large_base(tmp_path):
 
     new_federation(tmp_path / "study")
     changes = {"rounds": 2, "train.local_epochs": 1, "train.batch_size": 96}
-    gc.disable()
+    gc.disable()  # only fedbucket's own calls of `gc.collect` may free a model
     try:
         run_federation(
             tmp_path / "study/federation.toml", tmp_path / "run", changes=changes, tasks={"model": model, "data": data}

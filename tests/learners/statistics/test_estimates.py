@@ -16,6 +16,10 @@ def plan_study(column, learned=()):
 
 
 def test_column_with_a_rare_reference_level_stays_learned():
+    """`learned` lists the columns whose levels or range were read from raw data.
+
+    Private counts cannot replace those levels if they do not confirm the reference level.
+    """
     study = plan_study({"kind": "category", "levels": ["a", "b"], "reference": "b"}, learned=["x"])
     counts = np.zeros(total(study.table))
     counts[bins(study.table)["x"].start] = 1000  # all rows have the level "a"

@@ -15,6 +15,7 @@ from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, PATIENTS, TableFederation, columns_of, schema, table_settings
 
 ALL_SITES = (0, 1, 2)
+OVERALL = 0  # the index of the group "all" among a line's cells
 ROWS = 302
 DRAW = np.random.default_rng(0)
 FRAME = pd.DataFrame(
@@ -30,7 +31,7 @@ FRAME = pd.DataFrame(
 )
 NUMBERS = ["skewed", "signed", "offset", "outlier", "constant"]
 INPUTS = dict.fromkeys(NUMBERS, NUMERIC) | {"arm": {"kind": "category", "levels": ["a", "b", "single", "empty"]}}
-INPUTS["skewed"] = {"kind": "numeric", "range": [0, 10]}
+INPUTS["skewed"] = {"kind": "numeric", "range": [0, 10]}  # many values lie above this range, and must not be clipped
 # The name of each statistic in the baseline table, and in pandas' describe().
 STATISTICS = {
     "mean": "mean",
@@ -44,6 +45,7 @@ STATISTICS = {
 def run(answering=lambda round_: ALL_SITES):
     """Run a study of three sites, and return it with its final state. `answering` gives each round's present sites."""
     table = schema(INPUTS, baseline={"by": "arm"})
+    # `epsilon` is required, but is ignored for a federation without privacy.
     study = plan_statistics_study(table_settings(privacy={"mechanism": "none"}, table=table), epsilon=1.0)
     rows = columns_of(**{name: FRAME[name].to_numpy() for name in FRAME})
     no_rows = rows.take(slice(0))
@@ -107,11 +109,11 @@ def test_median_is_bracketed_or_withheld_after_absences(answering, rows):
     """`rows` are the rows of the sites that answer in the last round. The first site holds every third row."""
     lines = lines_of(baseline_table(*run(answering)))
     for name in NUMBERS:
-        assert lines[name, "mean"]["cells"][0]["value"] == pytest.approx(rows[name].mean())
-        cell = lines[name, "median"]["cells"][0]
-        if cell:
+        assert lines[name, "mean"]["cells"][OVERALL]["value"] == pytest.approx(rows[name].mean())
+        cell = lines[name, "median"]["cells"][OVERALL]
+        if cell:  # a withheld median has no cell
             assert cell["low"] - 1e-12 <= rows[name].median() <= cell["high"] + 1e-12
-    assert lines["constant", "median"]["cells"][0]
+    assert lines["constant", "median"]["cells"][OVERALL]
 
 
 @pytest.mark.lengthy
@@ -122,7 +124,7 @@ def test_secure_aggregation_gives_an_exact_verified_table(tmp_path):
     ages = pd.concat(map(pd.read_csv, federation.files.values())).age
     results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)
     lines = lines_of(results["statistics"]["baseline"])
-    figures = [lines["age", statistic]["cells"][0]["value"] for statistic in STATISTICS]
+    figures = [lines["age", statistic]["cells"][OVERALL]["value"] for statistic in STATISTICS]
     described = ages.describe()
     expected = [described[pandas_name] for pandas_name in STATISTICS.values()]
     assert figures == pytest.approx(expected)

@@ -68,7 +68,7 @@ def test_exact_figures_overall_by_site_and_by_group(outcome):
     for name, rows in subsets.items():
         assert results[name].rows.value == pytest.approx(len(rows))
         for figure, exact in compute_exact(table, rows).items():
-            tolerance = 1e-3 if figure == "auc" else 1e-6
+            tolerance = 1e-3 if figure == "auc" else 1e-6  # the AUC is computed from binned predictions
             assert results[name].figures[figure].value == pytest.approx(exact, rel=1e-6, abs=tolerance), (name, figure)
 
 
@@ -168,13 +168,14 @@ def test_the_random_effects_summary_is_dersimonian_and_lairds():
     assert (summary.mean.value, summary.tau_squared, summary.i_squared) == pytest.approx(
         (expected.mean_effect_re, expected.tau2, expected.i2)
     )
-    assert pool([estimate_from_sd(0.7, 0.1)], "logit") is None
+    assert pool([estimate_from_sd(0.7, 0.1)], "logit") is None  # one site is too few
     coverage = cover_random_effects(sites=4, spread=0.4, runs=500)
     assert coverage > 0.92
 
 
 @pytest.mark.parametrize("epsilon", [NO_PRIVACY, 4.0])
 def test_an_outcome_that_is_mostly_zero_needs_a_range(epsilon, generator):
+    """The outcome's scale is learned from its first and last deciles, which are both 0 here."""
     claims = generator.gamma(4, 250, 5000)
     claims[generator.random(5000) >= 0.04] = 0
     sites = {"insurer": columns_of(y=claims, p=claims / 2, t=np.zeros_like(claims), g=np.zeros(5000, int))}
@@ -230,6 +231,7 @@ def test_range_over_sites_has_a_caveat_if_the_intervals_overlap(bias, has_caveat
 
 
 def test_private_rmse_interval_starts_no_lower_than_that_of_the_mae(generator):
+    """The true RMSE is never below the MAE, so the lower end of its interval is raised to that of the MAE."""
     figures = run_study(TABLES["values"](), sites_of("values", 1000, 1000), epsilon=2.0, generator=generator)[
         ALL
     ].figures

@@ -129,7 +129,7 @@ def google_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, s
     google = Issuer("https://accounts.google.com")
     metadata = Metadata(google)
     entra = EntraId(google, metadata.account)
-    host, gateway = azure_door(entra.azure)
+    host, gateway = azure_gateway(entra.azure)
     sites = {
         "metadata.google.internal": metadata,
         "169.254.169.254": metadata,
@@ -145,8 +145,9 @@ def google_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, s
 def azure_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
     own_tenant = Issuer("https://login.microsoftonline.com/66666666/v2.0")
     platform = AppService(own_tenant)
+    # The fake platform gives the client id "chosen-client" a token with the subject "user-assigned".
     entra = EntraId(own_tenant, "user-assigned")
-    host, gateway = azure_door(entra.azure)
+    host, gateway = azure_gateway(entra.azure)
     sites = {"identity.invalid": platform, "login.microsoftonline.com": entra, host: gateway}
     variables = {"IDENTITY_ENDPOINT": "http://identity.invalid/msi/token", "AZURE_CLIENT_ID": "chosen-client"}
     identity = AzureInAzure(trust="azure-to-azure", bucket=url, tenant=entra.tenant, client=entra.client)
@@ -154,7 +155,7 @@ def azure_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, st
     return route, sites, platform.environment | variables
 
 
-def azure_door(trusted: Issuer) -> tuple[str, Site]:
+def azure_gateway(trusted: Issuer) -> tuple[str, Site]:
     """Return the emulated account's real host name, and a gateway that requires a valid token."""
     service = BlobServiceClient.from_connection_string(environment("azure")["AZURE_STORAGE_CONNECTION_STRING"])
     account = str(service.account_name)
@@ -244,7 +245,7 @@ def test_a_removed_application_gets_no_new_token(route: Route, monkeypatch: pyte
     store.create("a", b"data")
     route.service.client = "removed"
     shift_clock(monkeypatch, LIFETIME + 1)
-    with pytest.raises(StoreError, match="AADSTS700016"):
+    with pytest.raises(StoreError, match="AADSTS700016"):  # "application not found"
         store.read("a")
 
 
@@ -304,7 +305,7 @@ def cleared(*caches: Any) -> Iterator[None]:
 
 def azure_home(home: Home) -> tuple[Mapping[str, Site], Mapping[str, str]]:
     platform = AppService(home.tokens)
-    host, gateway = azure_door(home.tokens)
+    host, gateway = azure_gateway(home.tokens)
     return {"169.254.129.5": home.site(platform), host: gateway}, platform.environment
 
 
@@ -390,7 +391,7 @@ def test_refusal_gives_its_reason_and_no_secret(
     store = route.open()
     reason = in_google if isinstance(route.identity, AzureInGoogle) else in_azure
     if isinstance(route.identity, AzureInAzure) and break_trust is no_proof:
-        reason = "no_azure_token"
+        reason = "no_azure_token"  # this code depends on the function's cloud, not on the bucket's
     for act in (lambda: store.create("a", b"data"), lambda: store.read("a"), lambda: list(store.list(""))):
         with pytest.raises(StoreError, match=f"{store.url}: refused with 401 {reason}; check") as caught:
             act()
@@ -471,7 +472,7 @@ def test_no_token_appears_in_logs_or_reprs(
     store = route.open()
     for seconds in (0, 2 * LIFETIME):
         shift_clock(monkeypatch, seconds)
-        with store.writer(f"large-{seconds}", 9_000_000) as out:
+        with store.writer(f"large-{seconds}", 9_000_000) as out:  # above 8 MiB, so it is uploaded in parts
             out.write(bytes(9_000_000))
         store.read(f"large-{seconds}")
     logging.getLogger().debug("the end")  # proves that debug messages are captured

@@ -105,6 +105,7 @@ def test_tls_inspection_names_the_variable_that_fixes_it(connect, url, tmp_path,
     endpoint = f"https://localhost:{free_port()}"
     with internet({"localhost": lambda _: HttpResponse(403)}, tmp_path) as variables:
         assert "REQUESTS_CA_BUNDLE" in read_error(connect(url, endpoint, variables["https_proxy"]))
+        # Once the proxy's certificate is trusted, the request reaches the fake store, which answers with 403.
         for name in ("REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE"):
             monkeypatch.setenv(name, variables["REQUESTS_CA_BUNDLE"])
         with pytest.raises(AccessDenied):

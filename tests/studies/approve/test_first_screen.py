@@ -96,6 +96,7 @@ def test_screen_names_inputs_person_and_shared_identifier(single_member):
         lines.append(f"M{visit // 10},{visit},no,{sick}\n")
     single_member.rows_csv.write_text("".join(lines))
     single_member.start(privacy=PRIVACY | {"unit": "person"}, table=TABLE | {"person": "visit"})
+    # The member's budget is per row, so a study that protects persons needs a second budget.
     approved = single_member.approve("alder", "--other-budget", 5)
     assert "Inputs: 'smoker'. Person column: 'visit'." in text(approved)
     assert "several have the same 'mother'. Up to 10" in text(approved)

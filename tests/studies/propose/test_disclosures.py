@@ -1,6 +1,6 @@
 """What a proposal discloses, and notices about the limits of secure aggregation.
 
-The *fallback* is the larger ε that still holds if secure aggregation fails.
+The *fallback* is the larger ε that still holds if secure aggregation fails. A fallback above 10 is *weak*.
 """
 
 import pytest
@@ -45,6 +45,7 @@ def test_a_weak_fallback_has_its_epsilon_and_remedies_that_work():
 
 
 def test_tolerating_more_collusion_is_not_suggested_for_three_sites():
+    """If two of three sites colluded, the sum would reveal the third site's update."""
     (notice,) = select_fallback(list_study_notices(masked_study(sites=3, epsilon=9.0)))
     assert "colluding" not in notice.remedy
 

@@ -81,6 +81,7 @@ def test_start_omits_features_that_a_member_cannot_run(tmp_path, monkeypatch):
     output, features = start("reduced", "new.toml")
     assert features == no_features
     assert "leaves out pairwise interactions and the effect per site, which lyon (0.3.0) cannot run" in output
+    # A feature chosen with --set stays. Lyon must then upgrade anyway, so the pairs stay too.
     output, features = start("insisted", "new.toml --set table.site_effects=true")
     assert features == all_features
     assert "must upgrade first: lyon (0.3.0)" in output

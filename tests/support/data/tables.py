@@ -123,6 +123,7 @@ class TableFederation(Federation):
     def client(self, name):
         client = super().client(name)
         masked = self.settings.secure_aggregation is not None
+        # "env:K" is a placeholder for the location of the masking key. `open_key` below ignores it.
         agreement = client.settings.agreement[0].model_copy(
             update={"task": "table", "key": "env:K" if masked else None}
         )

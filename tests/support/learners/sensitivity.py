@@ -32,6 +32,7 @@ def measure_sensitivities(learner, probes, seed=0):
             position = generator.integers(_PROBE_ROWS + 1)
             extra = generate_rows(table, 1, generator, extreme=0.25)
             extended = join_columns([rows.take(slice(position)), extra, rows.take(slice(position, None))])
+            # A round sums either the training rows or the held-out rows, so both sets get the same rows.
             sum_before = learner.row_sum(round_, state, Split(training=rows, held_out=rows))
             sum_after = learner.row_sum(round_, state, Split(training=extended, held_out=extended))
             round_moves.append(np.linalg.norm(sum_after - sum_before))

@@ -1,4 +1,8 @@
-"""The preflight refuses tasks that would waste their privacy budget, and passes sound tasks."""
+"""The preflight refuses tasks that would waste their privacy budget, and passes sound tasks.
+
+In the privacy modes "dp-sgd" and "example", every batch is a single row. A loss then cannot compare rows, and class
+weights cancel if the loss divides by their sum. The modes "client" and "none" use ordinary batches.
+"""
 
 import numpy as np
 import pytest
@@ -118,7 +122,7 @@ SOUND = {
     "smoothing": (Y, nn.CrossEntropyLoss(label_smoothing=0.1)),
     "an ignored class": (Y, nn.CrossEntropyLoss(ignore_index=-1)),
     "equal weights": (Y, nn.CrossEntropyLoss(torch.full((2,), 3.0))),
-    "pos_weight": (Y.float(), weighted_binary_loss),
+    "pos_weight": (Y.float(), weighted_binary_loss),  # this loss does not divide by the sum of its weights
     "root mean square": (X[:, 0], lambda output, target: functional.mse_loss(output[:, 0], target).sqrt()),
     "hinge": (Y, nn.MultiMarginLoss()),
     "an unused output": (X[:, 0], lambda output, target: functional.l1_loss(output[:, 0], target)),

@@ -94,6 +94,7 @@ def test_given_weights_are_published_without_torch(folder: Path) -> None:
 
 
 def test_start_reports_noise_and_refuses_a_tiny_tolerance(folder: Path, tmp_path: Path) -> None:
+    """The noise alone changes the model by more than this tolerance, so the tolerance could never be met."""
     federation = new_federation(tmp_path)
     federation.write_text(re.sub(r'mechanism = "none".*', PRIVACY, federation.read_text()))
     init = ("--init", first_model(folder))

@@ -15,6 +15,7 @@ from fedbucket.protocol.weights import layout
 from tests.support.studies.member_folders import ROWS, TABLE, MemberFolders, run, text
 
 AGE = 'Age "at" entry = years\\'  # a label with characters that are special in TOML or in COLUMN=TEXT
+# Options match column names regardless of case, so "AGE" and "age" both mean the column "Age".
 LABELS = ("--label", f"AGE={AGE}", "--label", "died=Death", "--unit", "age=years", "--noun", "child/children")
 SURVIVAL = ("--time", "follow.up", "--event", "died")
 
