@@ -87,11 +87,12 @@ def main(clients: int, parameters: int, instances: int, out: Path | None) -> Non
         router.subscribe(PubSub(BUCKET, host))
         traffic_before, seconds = _run_round(open_store(f"gs://{BUCKET}"), clients, parameters, created, environment)
         traffic_after = _read_traffic(environment)
+        assert host.pid is not None, "the function is still running"
         result = {
             "conditions": conditions(clients, parameters, instances),
             "last_upload_to_model_seconds": round(seconds, 3),
             "steps": _steps(logs, clients),
-            "peak_mib_of_a_function_process": round(max(memory(host.pid or 0, "VmHWM")), 1),
+            "peak_mib_of_a_function_process": round(max(memory(host.pid, "VmHWM")), 1),
             "parent_requests": traffic_after["requests"] - traffic_before["requests"],
             "whole_round": traffic_after,
         }

@@ -56,6 +56,7 @@ def _measure_point(name: str, seed: int, curve: str, epsilon: float | None) -> P
             federations = [_local_only_settings(settings, client) for client in settings.roster]
         else:
             federations = [settings]
+        # `federated` runs a whole study, and returns the accuracy of its last model.
         accuracy = mean(sites.federated(federation) for federation in federations)
         return Point(name, curve, epsilon, seed, accuracy)
 

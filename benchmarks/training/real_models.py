@@ -78,6 +78,7 @@ def _run_fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict
     for line in lines:
         # A span starts with (kind of step, client, start time, end time). A round ends with its last aggregation.
         round_ends.append(max(end for kind, _, _, end, *_ in line["spans"] if kind == "aggregate"))
+    # A simulation writes no buckets, so it has no update to measure.
     update = next((folder / "run/buckets/parent" / name / "updates").rglob("*.safetensors"), None)
     remaining_files = [file for file in (folder / "run").rglob("*") if file.is_file()]
     remaining_bytes = sum(file.stat().st_size for file in remaining_files)

@@ -148,7 +148,8 @@ class Game:
         # Sort by which parties are Byzantine, so that more equivalent states get the same numbers.
         for dispute in sorted(outcome.disputes, key=which_are_byzantine):
             for client in dispute:
-                names.setdefault(client, str(len(names)))
+                if client not in names:
+                    names[client] = str(len(names))  # the next unused number
         disputes = frozenset((names[one], names[other]) for one, other in outcome.disputes)
         return disputes, frozenset(names.get(client, client) for client in outcome.suspects)
 
@@ -178,4 +179,4 @@ def test_only_a_decisive_complaint_is_a_dispute() -> None:
     # The arguments give, by dealer, the number of missing shares and the clients that complained.
     assert disputes_of({"birch": 1}, {"birch": ["alder"]}) == {("birch", "alder")}
     assert disputes_of({"birch": 2}, {"birch": ["alder"]}) == set(), "the round is void whatever alder says"
-    assert disputes_of({"birch": 0}, {"birch": ["alder"]}) == set()
+    assert disputes_of({"birch": 0}, {"birch": ["alder"]}) == set(), "there are enough shares without alder's"

@@ -140,6 +140,7 @@ def distort_eigensolver(monkeypatch, value_factor, vector_factor):
 
 @pytest.mark.parametrize(("factor", "expected"), [(1 + 1e-10, {"good"}), (1 + 1e-4, {"good", "bad"})])
 def test_verify_tolerates_only_solver_rounding(finished, monkeypatch, factor, expected):
+    """The larger distortion makes the rounds that use the eigensolver "bad". The other rounds stay "good"."""
     distort_eigensolver(monkeypatch, value_factor=factor, vector_factor=factor)
     assert verdicts(finished.parent_bucket) == expected
 
@@ -169,7 +170,7 @@ def absent_in(rounds, clients):
 def test_masked_study_with_pairs_and_absences_verifies(tmp_path):
     table = schema(PATIENTS, method=2, pairs=True, site_effects=True)
     federation = TableFederation(tmp_path, table_settings("abcd", rounds=2, quorum=3, masked=True, table=table))
-    missed_fitting_rounds = (4, 5, 8)
+    missed_fitting_rounds = (4, 5, 8)  # rounds 4 and 5 fit the main effects, and round 8 fits pairs
     run_with_absences(federation, absent_in(missed_fitting_rounds, clients="d"))
     assert verdicts(federation.parent_bucket) == {"good"}
     assert list(AdditiveModel.from_state(federation.settings.table, federation.state()).site_effects) == ["a", "b", "c"]
@@ -285,6 +286,7 @@ def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
     assert verdicts(federation.parent_bucket) == {"good"}
     if method > 1:  # version 1 of the additive method does not count the excluded rows
         excluded = results["row_flow"]["counts"]["excluded"]
+        # The reported count comes from the last fitting round, which e has missed.
         exact = sum(read_split(federation.files[name], settings.table).left_out.excluded for name in "abcd")
         assert exact > 3500
         assert excluded["value"] == pytest.approx(exact, abs=6 * excluded["error"])
@@ -304,7 +306,8 @@ def test_a_study_without_a_fitted_round_ends_as_failed(tmp_path):
 
 def test_rows_beyond_the_declared_count_are_used(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=1, examples=500)).run()
-    # The last three entries count rows by target value. They total 3 × 800 training rows, not the declared 3 × 500.
+    # The last three entries count the rows whose target is 0, 1 or an unlisted value.
+    # They total 3 × 800 training rows, not the declared 3 × 500.
     rows_by_target = federation.state()["model.mass"][-3:]
     assert rows_by_target.sum() == pytest.approx(2400, rel=0.1)
 

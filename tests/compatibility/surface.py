@@ -28,7 +28,7 @@ def commands(command, path="fedbucket"):
     arguments = [parameter for parameter in command.params if isinstance(parameter, click.Argument)]
     for parameter in command.params:
         if parameter in arguments:
-            names = [f"#{arguments.index(parameter)}"]
+            names = [f"#{arguments.index(parameter)}"]  # users depend on an argument's position, not on its name
         else:
             names = [*parameter.opts, *parameter.secondary_opts]
         for name in names:
@@ -48,7 +48,7 @@ def settings(annotation, path):
         for name, field in annotation.model_fields.items():
             yield f"{path}.{name}"
             yield from settings(field.annotation, f"{path}.{name}")
-    else:
+    else:  # a union or a container, such as `Table | None`, may hold further settings classes
         for part in get_args(annotation):
             yield from settings(part, path)
 

@@ -22,4 +22,4 @@ def save_corpus(target: str, inputs: list[bytes]) -> None:
     inputs_by_name = {hashlib.sha256(data).hexdigest()[:16]: data for data in inputs}
     with ZipFile(_FOLDER / f"{target}.zip", "w") as archive:
         for name, data in sorted(inputs_by_name.items()):
-            archive.writestr(ZipInfo(name), data, ZIP_DEFLATED)
+            archive.writestr(ZipInfo(name), data, ZIP_DEFLATED)  # ZipInfo's fixed date keeps the archive reproducible

@@ -47,7 +47,7 @@ def simulate(seed, accident):
     if accident == "absence":
         consortium.offline.add("cedar")
         run(20)
-        consortium.clock.advance(5 * DAY)
+        consortium.clock.advance(5 * DAY)  # past the round's deadline, but the study must still wait for its quorum
         run(20)
         consortium.offline.clear()
     elif accident == "stop":
@@ -83,6 +83,7 @@ def check_invariants(consortium, settings, accident, earlier_charges):
     distinct_uploads_per_key = Counter(key for key, _content in distinct_writes if "/updates/" in key)
     assert max(distinct_uploads_per_key.values(), default=1) == 1, "two different uploads under one key"
     consortium.assert_clean()
+    # Every member must have deleted its masking key and freed its reserved budget, which this key records.
     closed_key = str(keys.Closed(settings.name))
     assert all(exists(state, closed_key) for state in consortium.states.values())
 

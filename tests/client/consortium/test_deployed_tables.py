@@ -1,4 +1,8 @@
-"""A deployed member checks its table before it reports that it is ready, and keeps a copy only during a study."""
+"""A deployed member checks its table before it reports that it is ready, and keeps a copy only during a study.
+
+`instance(folder)` is a new instance of the member's function, which keeps its copies in that folder. `sweep` runs its
+timer's handler, and takes an arbitrary event id.
+"""
 
 from itertools import count
 from pathlib import Path
@@ -47,7 +51,7 @@ def test_each_instance_keeps_its_copy_until_the_study_ends(network):
     network.sweep_parent()  # ends the study
     instance("timer").sweep("timer")
     assert not list(Path("timer").iterdir())
-    instance("events").handle(ObjectCreated("inbox", "other", "event"))
+    instance("events").handle(ObjectCreated(bucket="inbox", key="other", id="event"))  # any event cleans up
     assert not list(Path("events").iterdir())
 
 

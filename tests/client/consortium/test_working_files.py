@@ -88,6 +88,7 @@ def test_client_run_deletes_files_when_the_study_ends(tmp_path):
 
 @pytest.mark.lengthy
 def test_prune_deletes_files_of_ended_and_abandoned_runs(tmp_path):
+    """ "abandoned" stands for a run outside the consortium that client.toml does not mention."""
     members = MemberFolders(tmp_path)
     members.start("left")
     members.start("running")

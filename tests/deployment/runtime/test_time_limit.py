@@ -29,7 +29,7 @@ from tests.support.settings import client_settings, federation_settings
 TIME_LIMIT = 5
 SECONDS_PER_STEP = 0.1
 STEPS = 80
-STEPS_PER_EPOCH = 4
+STEPS_PER_EPOCH = 4  # `write_data` writes 12 examples, and a batch has 3
 PATIENCE = 120  # seconds; only a test that is broken waits so long
 SETTINGS = federation_settings(
     ["alder"],

@@ -101,7 +101,7 @@ def write_template(folder, rounds, private=False):
 
 
 def test_the_template_runs_and_loads_without_torch(tmp_path):
-    assert run_without_torch(tmp_path, RUN) == [1, 0]
+    assert run_without_torch(tmp_path, RUN) == [1, 0]  # the predicted classes of the two rows in RUN
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     assert summary["federated_accuracy"] > 0.85
     assert len(summary["alone"]) == len(summary["by_client"]) == 3
@@ -127,7 +127,7 @@ def test_secure_aggregation_matches_the_plain_average(tmp_path, private):
     plain = train(write_template(tmp_path / "plain", rounds=1))
     distance = np.linalg.norm(train(masked) - plain) / np.linalg.norm(plain)
     if private:
-        assert 1e-3 < distance < 0.6
+        assert 1e-3 < distance < 0.6  # only the masked run has clipping and noise
     else:
         assert distance < 1e-4
 
@@ -152,6 +152,7 @@ def test_a_package_requires_torch_only_for_a_pytorch_task(tmp_path, cloud):
 
 
 def test_members_without_torch_approve_and_run_a_study(tmp_path, monkeypatch):
+    # These modules use `find_spec` to check whether torch is installed.
     for module in ("deployment.runtime.client_side", "studies.members.member_access"):
         monkeypatch.setattr(f"fedbucket.{module}.find_spec", lambda _: None)
     code = b"def initial_weights(): return {'w': [0.0]}\ndef train(weights, *_): return {'w': weights['w'] + 1}\n"

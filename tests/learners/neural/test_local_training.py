@@ -1,4 +1,9 @@
-"""One round of local training with a real task: the update, the examples that it uses, and its errors."""
+"""One round of local training with a real task: the update, the examples that it uses, and its errors.
+
+`task(folder, code)` writes task.py with that extra code, and loads it. An update holds either the trained `weights` or,
+under DP, their `difference` from the global model. `LocalTraining` takes a source of normal and a source of uniform
+random numbers. `forbid_noise` is a source that fails the test if it is used.
+"""
 
 import re
 from dataclasses import replace
@@ -151,7 +156,7 @@ def test_validation_rows_are_not_read_without_sharing(tmp_path: Path):
     first = initial_model(task(tmp_path, train_split_only), federation_settings())
     update = make_local_training(tmp_path, federation_settings())(make_assignment(federation_settings(), first))
     assert update.metrics == {}
-    assert update.correct is None
+    assert update.correct is None  # the count of correct predictions, for metrics with noise
 
 
 def test_with_an_empty_validation_split_nothing_is_shared(tmp_path: Path):
@@ -226,9 +231,7 @@ def test_row_count_mismatch_is_logged_once(tmp_path: Path, caplog: pytest.LogCap
     write_data(tmp_path / "own.npz", examples=12)
     settings = federation_settings()
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(
-        client, tmp_path, forbid_noise, forbid_noise, logs_data_warnings=True
-    )  # `tells` turns on the data warnings
+    training = LocalTraining(client, tmp_path, forbid_noise, forbid_noise, logs_data_warnings=True)
     for _ in range(2):
         training(make_assignment(settings, initial_model(task(tmp_path), settings)))
     (message,) = caplog.messages
@@ -398,7 +401,7 @@ def test_frozen_weights_get_no_noise(tmp_path: Path, unit: str):
 )
 def test_unsupported_model_cannot_start_a_federation(tmp_path: Path, model: str, train: dict[str, Any], message: str):
     loaded = task(tmp_path, f"def model(): return {model}")
-    initial_model(loaded, federation_settings(train=train))
+    initial_model(loaded, federation_settings(train=train))  # accepted without DP
     with pytest.raises(UnsupportedModel, match=message):
         initial_model(loaded, federation_settings(train=train, privacy=PRIVATE | {"unit": "example"}))
 

@@ -32,6 +32,7 @@ pytestmark = pytest.mark.lengthy
 GLM = "--model glm --input age --input ward"
 SURVIVAL = "--time months --event y=1"
 # The options of `fedbucket new` for studies that support blocks (PROPOSED), and for studies that do not (IN_MEMORY).
+# An empty `--person=` means that the table has no person column.
 PROPOSED = {
     "additive": "--target y --person= --pairs --site-effects",
     "additive by person": "--target y --person id --include age>50",
@@ -119,8 +120,8 @@ def read_digits(learner, round_, total):
 def test_the_sum_over_blocks_is_the_sum_in_memory(study, source, name):
     settings = study(name)
     client = client_with(source, id="b")
-    on_blocks = TableSums(client, Path(), None)
-    in_memory = TableSums(client, Path(), source, is_function=True)
+    on_blocks = TableSums(client, Path(), cache=None)
+    in_memory = TableSums(client, Path(), cache=source, is_function=True)
     assert isinstance(on_blocks.read(settings).rows, BlockRows)
     assert isinstance(in_memory.read(settings).rows, MemoryRows)
     learner = learner_of(settings)
@@ -162,11 +163,13 @@ def test_comparison_covers_every_learner_that_adds_up(study):
 )
 def test_a_study_that_stays_in_memory_says_why(study, source, monkeypatch, name, is_function, reason):
     settings = study(name)
+    # `state` makes this a deployed client. Unlike a local trial, it uses blocks by person only if its own settings name
+    # the person column.
     client = client_with(source, state="file:///unused")
     assert reason in str(judge_size(source, settings, client, is_function))
     monkeypatch.setattr(parsing, "MAX_VALUES", 1000)
     with pytest.raises(LimitExceeded, match=reason):
-        sum_round(TableSums(client, Path(), None, holdout_key=b"k", is_function=is_function), settings)
+        sum_round(TableSums(client, Path(), cache=None, holdout_key=b"k", is_function=is_function), settings)
 
 
 def test_blocks_by_person_need_the_declared_column(study, source):
@@ -192,9 +195,9 @@ def test_min_rows_and_warnings_cover_the_whole_site(study, source, name, person)
 def test_a_cell_is_refused_by_its_size_in_all_blocks(study, source):
     """The site has three rows with the rare outcome. `min_rows` applies to that total, and not to each block."""
     settings = study("exact GLM of few events")
-    assert sum_round(TableSums(client_with(source, min_rows=3), Path(), None), settings).any()
+    assert sum_round(TableSums(client_with(source, min_rows=3), Path(), cache=None), settings).any()
     with pytest.raises(TaskError, match=r"three\srows with rare"):
-        sum_round(TableSums(client_with(source, min_rows=4), Path(), None), settings)
+        sum_round(TableSums(client_with(source, min_rows=4), Path(), cache=None), settings)
 
 
 @pytest.mark.parametrize("name", ["additive by person", "exact additive"])

@@ -56,6 +56,7 @@ def compare(session: requests.Session, url: str, case: dict[str, Any], variables
     if mismatches:
         expected = {name: case[name] for name in mismatches}
         return f"{case['what']}: {mismatches}, expected {expected}"
+    # "keep" maps a variable's name to the header or JSON field of this answer that gives its value.
     for name, source in case.get("keep", {}).items():
         variables[name] = answer.headers[source] if source in answer.headers else answer.json()[source]
     return None

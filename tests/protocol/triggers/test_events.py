@@ -68,7 +68,7 @@ def changed(payload_name: str, path: str, value: Any) -> Any:
     return content
 
 
-FROM_GCS = ObjectCreated("readmission-parent", UPDATE, "8675309012345678", "1763632862345678")
+FROM_GCS = ObjectCreated(bucket="readmission-parent", key=UPDATE, id="8675309012345678", version="1763632862345678")
 FROM_AZURE = ObjectCreated(
     "readmissionparent/parent", UPDATE, "831e1650-001e-001b-66ab-eeb76e069631", "0x8D4BCC2E4835CD0"
 )
@@ -277,7 +277,7 @@ def test_redelivery_reports_its_attempt() -> None:
     assert parse_gcs(PAYLOADS["gcs_notification"])[0].attempt == 1
     (redelivery,) = parse_gcs(changed("gcs_notification", "body.deliveryAttempt", 7))
     assert redelivery.attempt == 7
-    assert redelivery == EXPECTED["gcs_notification"]
+    assert redelivery == EXPECTED["gcs_notification"]  # equality ignores `attempt`
 
 
 # Azure
@@ -334,6 +334,7 @@ def test_a_subject_that_is_no_blob_is_malformed(subject: str) -> None:
     ],
 )
 def test_a_topic_that_is_no_storage_account_is_malformed(topic: str) -> None:
+    """A topic must end with a storage account's name, which has 3 to 24 letters or digits."""
     with pytest.raises(InvalidEvent, match="topic"):
         from_event_grid(changed("event_grid", "0.topic", topic))
 

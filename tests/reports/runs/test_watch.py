@@ -63,7 +63,7 @@ def test_poll_reports_the_age_of_each_state() -> None:
     federation.clock.advance(107)  # 7 s past the deadline
     view = Watch(federation.parent_bucket, "orchard", None).poll()
     answers = {answer.client: answer for answer in view.status.answers}
-    assert answers["alder"].state == "uploaded"
+    assert answers["alder"].state == "uploaded"  # the parent has not yet read the withdrawal
     assert answers["alder"].since == 107
     assert answers["birch"].state == "late"
     assert answers["birch"].since == 7
@@ -126,6 +126,7 @@ def test_terminal_is_redrawn_until_the_federation_ends(tmp_path: Path) -> None:
         bucket.create(key, data)
     command = [sys.executable, "-m", "fedbucket", "watch", bucket.url]
     with terminal(60) as (out, reader):
+        # If COLUMNS and LINES had values, they would override the terminal's own size.
         process = subprocess.Popen(command, stdout=out, cwd=tmp_path, env=os.environ | {"COLUMNS": "", "LINES": ""})
         drawn = read_until(" left", reader)
         clear_screen = "\x1b[H\x1b[J"
@@ -163,7 +164,7 @@ def test_without_a_terminal_prints_once_or_refuses(tmp_path: Path, monkeypatch: 
 
 def test_live_page_is_local_and_polls_until_finished() -> None:
     buckets = [after_one_round().parent_bucket, Federation().run().parent_bucket]
-    snapshots = [Recorded(*read_bucket(bucket, "orchard"), {}) for bucket in buckets]
+    snapshots = [Recorded(*read_bucket(bucket, "orchard"), scores={}) for bucket in buckets]
     with page_server(lambda: snapshots.pop(0), pause=5) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         try:

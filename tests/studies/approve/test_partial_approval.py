@@ -1,7 +1,7 @@
 """A partial approval is a limit that every party knows, and nobody pays for rounds that cannot give a model.
 
 A partial approval covers only a study's first rounds. `consortium.ending` returns (reason, number of the final model).
-The reason "rounds" means that the study completed all its rounds.
+The reason "rounds" means that the study completed all its rounds. By default, the quorum needs all three members.
 """
 
 import pytest
@@ -46,7 +46,8 @@ def test_the_others_finish_without_a_member_whose_rounds_are_over(sections, stay
     consortium.offline = set() if stays_online else {"alder"}
     consortium.settle()
     assert consortium.ending(settings) == ("rounds", 4)
-    assert consortium.charged_rounds(settings)["alder"] == consortium.learners["alder"].calls == [0, 1]
+    trained_rounds = consortium.learners["alder"].calls
+    assert consortium.charged_rounds(settings)["alder"] == trained_rounds == [0, 1]
     assert {check.verdict for check in inspection.verify(consortium.bucket, settings.name)} == {"good"}
     for store in (consortium.bucket, consortium.states["birch"]):
         assert "approved only up to round 2: alder" in status_table(status_of(store, settings.name, None))

@@ -2,6 +2,9 @@
 
 `back_up` returns a function that rolls alder's private state back, and so loses the newer charges. `restore_all`
 repairs that loss, as `fedbucket privacy restore` does.
+
+A study has three rounds, and by default needs all three members. `approve` without names approves for every member.
+`settle` runs all parties until nothing changes. The ending ("rounds", 3) means that all three rounds were completed.
 """
 
 import shutil
@@ -60,7 +63,7 @@ def lose_a_study(when="before the approval", prefix="", **fields):
 
 @pytest.mark.parametrize("prefix", ["", keys.LEDGERS], ids=["all state", "only the ledger"])
 @pytest.mark.parametrize("when", ["before the approval", "after the approval"])
-@pytest.mark.parametrize("rounds", [None, 2])
+@pytest.mark.parametrize("rounds", [None, 2], ids=["all rounds approved", "two rounds approved"])
 def test_nothing_is_sent_until_the_approved_cost_is_restored(when, prefix, rounds):
     consortium, _, true_epsilon = lose_a_study(when, prefix, rounds=rounds)
     second = consortium.start("second")
@@ -112,6 +115,7 @@ def test_running_study_stops_when_other_charges_are_lost():
 
 @pytest.mark.parametrize("case", ["declined", "no privacy"])
 def test_a_lost_study_that_cost_nothing_blocks_nothing(case):
+    """If cedar declines, the study has no quorum and never starts, so alder pays nothing."""
     consortium = Consortium()
     roll_back = back_up(consortium)
     sections = {"privacy": {"mechanism": "none"}} if case == "no privacy" else {}
@@ -160,7 +164,7 @@ def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
     relay.sweep(alder)
     roll_back()
     if is_deleted:
-        relay.sweep(alder)
+        relay.sweep(alder)  # alder learns of its own withdrawal from the bucket, before that record is deleted
         consortium.bucket.remove(str(keys.Departure(settings.name, "alder")))
     consortium.settle()
     assert consortium.ending(settings) == ("rounds", 3)

@@ -12,6 +12,7 @@ from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.stores import exists, open_store
 from tests.support.studies.parties import Parties
 
+# The two pilot clients are placeholders. A study gets its clients from the admitted members.
 DRAFT = """name = "admissions"
 rounds = 2
 [round]

@@ -42,6 +42,7 @@ def test_evenly_spread_losses_get_no_warning(rows_at_maximum):
 
 
 def test_a_column_with_a_substitute_is_not_blamed():
+    """`dose` has the most empty cells, but `missing = 0.0` fills them, so they exclude no row."""
     columns = {"score": NUMBER, "age": NUMBER, "dose": NUMBER | {"missing": 0.0}}
     table = Table(task="regression", target="score", model="linear", columns=columns)
     empty_cells = {"score": 0, "age": 20, "dose": 60}

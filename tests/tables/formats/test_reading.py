@@ -144,10 +144,10 @@ def test_one_row_changes_no_other_row_whatever_it_holds(tmp_path: Path) -> None:
     ("cell", "value"),
     [
         ("3,14", 3.14),
-        ("1,234", 1234),
+        ("1,234", 1234),  # a comma before three digits separates thousands
         ("1,234.5", 1234.5),
         ("1.234,5", 1234.5),
-        ("0,123", 0.123),
+        ("0,123", 0.123),  # after a leading 0, it is a decimal comma
         ("12 %", 12),
         ("1e3", 1e3),
     ],
@@ -185,7 +185,7 @@ def test_a_damaged_parquet_row_group_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "a.parquet"
     parquet.write_table(pa.table({"x": [1, 2], "y": [3, 4]}), path)
     with path.open("r+b") as file:
-        file.write(b"PAR1" + bytes(20))
+        file.write(b"PAR1" + bytes(20))  # keep the signature, and overwrite the start of the first row group
     with pytest.raises(TaskError, match="intact Parquet"):
         read(path)
 
@@ -198,6 +198,7 @@ def test_hidden_copies_of_a_partition_are_not_read(tmp_path: Path) -> None:
 
 
 def test_row_names_beside_one_column_need_a_declared_separator(tmp_path: Path) -> None:
+    """The header shows no separator, so "1,5" could be the number 1.5, or the row name 1 and the value 5."""
     path = tmp_path / "a.csv"
     path.write_text("x\n1,5\n")
     with pytest.raises(TaskError, match="`separator`"):
@@ -208,6 +209,7 @@ def test_row_names_beside_one_column_need_a_declared_separator(tmp_path: Path) -
 
 @pytest.mark.parametrize(("form", "code", "day"), [("%m.%Y", "01.1900", "01.2020"), ("%Y.%m", "1900.10", "1900.01")])
 def test_a_missing_date_code_keeps_its_trailing_zeros(form: str, code: str, day: str, tmp_path: Path) -> None:
+    """The code looks like a number, but shortening "1900.10" to "1900.1" would turn October into January."""
     path = tmp_path / "a.csv"
     path.write_text(f"x,y\n{code},0\n{day},1\n")
     source = Source.of(path, FileFormat(date_format=form, missing=(code,)))

@@ -2,6 +2,9 @@
 
 `run_cli` expects exit status 1 unless a test passes another `status`. Status 2 is a usage error, and status 4 means
 that updates were not averaged.
+
+The fixture `clinic` is the folder of a study with three hospitals and two rounds. `change` replaces text in a file. The
+line "examples = 150" belongs to hospital-b.
 """
 
 import json
@@ -554,6 +557,7 @@ def test_tied_weights_are_read_from_metadata(clinic: Path, run_cli: RunCli) -> N
 
 
 def test_federation_metadata_is_not_mistaken_for_a_tie(clinic: Path, run_cli: RunCli) -> None:
+    """The federation has the same name as a tensor, so its entry looks like that of a tied weight."""
     file = write_weights(Path("given"), {"federation": "w", "round": "3"}, w=np.ones(3, np.float32))
     run_cli("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
     assert read_initial_model("bucket").keys() == {"w"}
@@ -752,7 +756,8 @@ def test_make_refuses_an_unsuitable_python(
 
 def test_run_prunes_updates_beyond_keep_bytes(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", "rounds = 2", "rounds = 4")
-    change(clinic / "local.toml", "split =", "keep_bytes = 9000\nsplit =")  # an update takes a kilobyte
+    # A round's three updates and the clients' copies of them take about 6 kB, so only one round fits.
+    change(clinic / "local.toml", "split =", "keep_bytes = 9000\nsplit =")
     assert "only the updates of the last round are kept" in run_cli("run", "clinic/federation.toml", status=0)
     remaining_files = {path.name for path in Path("runs/clinic").rglob("*.safetensors") if path.parent.name != "models"}
     assert remaining_files == {"000003.safetensors", "model.safetensors"}

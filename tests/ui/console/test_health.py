@@ -76,7 +76,7 @@ def test_a_table_that_is_still_being_written_is_not_read(folders, table_path, mo
     def between_polls(poll_index, _):
         if poll_index == 5:
             raise StopPolling
-        table_path.write_text("\n".join(lines[: 50 * (poll_index + 1)]))
+        table_path.write_text("\n".join(lines[: 50 * (poll_index + 1)]))  # the file has grown at every poll
 
     run_client(folders, monkeypatch, between_polls)
     assert not has_answered(folders)
@@ -103,7 +103,7 @@ def test_try_now_retries_at_once(folders, alder, table_path, monkeypatch):
                 raise StopPolling
 
         run_client(folders, monkeypatch, between_polls)
-    assert answered == [False, False, False, True]
+    assert answered == [False, False, False, True]  # after the failure, the client waits until "Try now" is pressed
 
 
 def test_console_shows_a_failed_cloud_function(folders):
