@@ -174,9 +174,9 @@ def workers(rows: int) -> None:
         write_sites(folder, rows)
         measure_command(folder, _COMMANDS["new"] + _TIME_SAVING_OPTIONS["new"])
         settings = read_federation(folder / "study" / "federation.toml")
-        serial_seconds, first_digest = time_client(folder, settings, workers=1)
-        parallel_seconds, second_digest = time_client(folder, settings, workers=2)
-    if first_digest != second_digest:
+        serial_seconds, serial_digest = time_client(folder, settings, workers=1)
+        parallel_seconds, parallel_digest = time_client(folder, settings, workers=2)
+    if serial_digest != parallel_digest:
         raise click.ClickException("the sums of one and of two workers differ")
     click.echo(f"{'seconds':<12}{'1 worker':>10}{'2 workers':>11}{'ratio':>7}")
     steps = ("start", "blocks", f"{settings.total_rounds} rounds", "all")

@@ -20,14 +20,14 @@ def count_parent_requests(clients: int) -> int:
 
     def record_call(call: str) -> int:
         calls.append(call)
-        return 0
+        return 0  # WatchedStore passes this number to `after`, which ignores it
 
     store = WatchedStore(federation.parent_bucket, before=record_call, after=lambda _: None)
     parent = Parent(store, federation._open_inbox, time_limit=1)
     federation.clock.advance(2)  # past the time limit, after which any invocation may resend the requests for shares
     for client in names:
         client_rounds.unmask(federation.client(client), "orchard", 0)
-        parent_rounds.aggregate(parent, "orchard", 0, client)
+        parent_rounds.aggregate(parent, "orchard", 0, event_id=client)
     assert len(federation.models) == 2
     return len(calls)
 

@@ -41,6 +41,7 @@ REMOVED = {
 
 @pytest.fixture(scope="module", params=COMMITS)
 def earlier(request):
+    """The interfaces of an earlier version, as `describe` recorded them at its commit."""
     return json.loads((FIXTURES / request.param / "surface.json").read_text())
 
 

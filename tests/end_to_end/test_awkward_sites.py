@@ -28,6 +28,7 @@ FEDERATION_FILE = "study/federation.toml"
 def cli(tmp_path, monkeypatch):
     """Run a command line in an empty folder, and return its output on one line."""
     monkeypatch.chdir(tmp_path)
+    # Run the sites without a pool of worker processes, and keep the commands from adding a global log handler.
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.statistics.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
@@ -101,12 +102,14 @@ def test_per_site_count_starts_from_a_masked_draft(tmp_path):
     count = read_settings(open_store(parties.url), "cardio.eligible")
     assert count.secure_aggregation is None
     assert count.table.outcome is None
-    assert required_version(count) == "0.3.0"
+    assert required_version(count) == "0.3.0"  # the first version that knows `outcome_required`
+    # A training study does not use `outcome_required` and drops it, so parties with version 0.2.0 can take part.
     parties.parent("start federation.toml --set table.holdout=inputs --name old --purpose Predict --yes")
     assert required_version(read_settings(open_store(parties.url), "cardio.old")) == "0.2.0"
 
 
 def test_shared_category_is_not_taken_for_a_person_id(cli):
+    """The name "account" suggests an identifier of persons, but every site has the same four values."""
     frames = {name: patients().assign(account=["none", "low", "high", "debt"] * 100) for name in "abcd"}
     cli(f"new study --target died {write(**frames)}")
     table = read_federation(Path(FEDERATION_FILE)).table
@@ -166,6 +169,7 @@ def test_score_warnings_name_the_input_and_file(cli):
 
 @pytest.mark.lengthy
 def test_cox_validation_reports_short_follow_up(cli):
+    """The site "short" follows its patients for 12 months, so its 400 rows cannot validate a risk at 24 months."""
     frames = {}
     for seed, (site, end) in enumerate({"long": 36, "short": 12}.items()):
         age = patients(seed).age
@@ -231,6 +235,7 @@ def test_calibration_warning_ignores_small_sites(cli):
 
 @pytest.mark.parametrize(("high", "warns"), [(100, False), (1000, True)])
 def test_loose_bounds_warning_stays_out_of_the_draft(cli, high, warns):
+    """The ages span 20 to 89, which is under a quarter of the range from 0 to 1000."""
     printed = cli(f"new study --model glm --family gaussian --target age --bounds 0 {high} {write(a=patients())}")
     has_warning = "a quarter of its bounds" in printed
     assert has_warning == warns
@@ -253,6 +258,7 @@ def test_the_noised_total_of_a_count_has_its_margin(cli):
 
 @pytest.mark.lengthy
 def test_withheld_level_causes_only_one_warning(cli):
+    """The intercept is withheld whenever another term is, and gets no warning of its own."""
     died = [0, 1, 1] * 133 + [0]  # two of every three rows
     wards = ["rare"] * 21 + ["a", "b"] * 189 + ["a"]
     frame = patients(rows=400).assign(died=died, ward=wards)

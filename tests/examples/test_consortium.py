@@ -35,10 +35,12 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
         second = read_finished(lyon, consortium.SECOND)
         with pytest.raises(ClientError, match="AccessDenied"):
             lyon.get_object(Bucket="shared", Key=str(keys.Decision(consortium.FIRST, "basel")))
-    assert first.round == 8
+    assert first.round == 8  # 2 fitting rounds, and 6 that prepare and evaluate the fit
     assert second.reason == "stopped"
+    # The coordinator runs `new`, `invite`, `admit`, `parent run` and `start`. Each of the three hospitals runs `join`,
+    # `client run` and `approve`.
     assert parties.commands["first study"].total() == 14
-    assert parties.commands["second study"] == {"start": 1, "approve": 4}
+    assert parties.commands["second study"] == {"start": 1, "approve": 4}  # a fourth hospital has joined
     assert parties.edited == set()  # no file had to be edited by hand
     assert parties.commands["a second table"] == {"offer": 3, "new": 1, "start": 1}
     with (tmp_path / "parties/parent/runs" / consortium.BIRTHS / "eligible.csv").open() as eligible:

@@ -64,6 +64,7 @@ def record_working_tree(names):
 
 def _record(source, recordings, names):
     click.echo(f"Recording {source}", err=True)
+    # fedbucket is imported from `source`, which comes first. The recorder and its scenarios come from this checkout.
     environment = _ENVIRONMENT | {"PYTHONPATH": f"{source}{os.pathsep}{ROOT}"}
     command = [sys.executable, "-m", "tests.reference.recorder", source, recordings, *names]
     if subprocess.run(command, cwd=source, env=environment, stdin=subprocess.DEVNULL, check=False).returncode != 0:

@@ -4,10 +4,12 @@ An acknowledged event is not delivered again, so a function that returns must ha
 Each `_owes_*` function raises Violation if a task was obliged to write an object and did not.
 
 The simulated cloud (`World`) calls `check` after each *task*, which is one invocation of a serverless function.
-`bucket.has(key)` asks whether an object exists now, and `bucket.had(key, task.began)` whether it had been created when
-the task started. A *decision* is the record that determines the next model: the round's cohort or, with secure
-aggregation, the outcome of unmasking. The first task to write that record *freezes* it.
+`bucket.has(key)` asks whether an object exists now, and `bucket.existed_at(key, task.began)` whether it had been
+created when the task started. `bucket.tampered` has the keys that an injected fault replaced or removed.
 `bucket.first` maps each key to its first creation. `task.began` is a scheduler step, and `task.began_at` is in seconds.
+
+A *decision* is the record that determines the next model: the round's cohort or, with secure aggregation, the outcome
+of unmasking. The first task to write that record *freezes* it.
 """
 
 import json
@@ -68,6 +70,7 @@ def _check_failure(world: World, task: Task, trigger: Trigger, error: BaseExcept
     for cause in _leaf_errors(error):
         if not _is_excused(world, task, trigger, cause):
             raise Violation("only injected faults make a function fail", f"{task.name} raised {cause!r}")
+    # If an inbox fails, the parent continues with the others, and then raises the failures as an ExceptionGroup.
     if trigger.actor != PARENT or not isinstance(error, ExceptionGroup):
         return
     only_inboxes_failed = all(" in inbox of " in fault for fault in task.injected_faults)
@@ -105,7 +108,7 @@ def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException
     others = world.external
     # Interference means that another tool tried to answer for this client, or that its inbox held a forged ticket.
     had_interference = any(client == trigger.actor for client, _ in others.by_hand | others.forged_tickets)
-    was_asked_twice = any(client == trigger.actor for client, _ in others.byzantine.asked_twice)
+    saw_second_cohort = any(client == trigger.actor for client, _ in others.byzantine.asked_twice)
     is_state_damaged = trigger.actor != PARENT and bool(world.states[trigger.actor].tampered)
 
     match error:
@@ -117,12 +120,12 @@ def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException
         case TrainingPaused():  # training may pause only if delays have used up much of the time limit
             return world.scheduler.now - task.began_at > TIME_LIMIT / 2
         case SecondCohort():
-            return was_asked_twice
+            return saw_second_cohort
         case ConsentRefused():
             agrees_late = world.scenario.agrees_after.get(trigger.actor, 0) > 0
             if agrees_late:
                 return True
-            may_refuse_shares = had_interference or was_asked_twice or is_state_damaged
+            may_refuse_shares = had_interference or saw_second_cohort or is_state_damaged
             return world.scenario.masked and may_refuse_shares
         case CohortUnreadable() | NotFound() | VersionMismatch():
             return is_state_damaged or bool(world.parent.tampered)
@@ -290,6 +293,7 @@ def participants_of(world: World, round_: int) -> list[str]:
         previous_sha256 = settings.sha256
 
     model = world.parent.bytes_of(keys.Model(name, round_))
+    # The model's metadata lists the clients that were excluded because their masks could not be removed.
     disputed = layout.layout_of(model).metadata.get("disputed", "").split(",")
     candidates = set(settings.roster) - set(disputed)
     ranking = sorted(candidates, key=lambda client: sha256(f"{previous_sha256}/{round_}/{client}".encode()))

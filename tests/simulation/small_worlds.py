@@ -30,6 +30,7 @@ from tests.support.stores.buckets import Bucket
 from tests.support.stores.watched import Killed
 
 PAIR = ("alder", "birch")
+_NONE_RUNNING = -1  # replaces the index of the running function between turns
 
 
 class Step(NamedTuple):
@@ -125,7 +126,7 @@ def explore(race: Race, next_paths: Callable[["Run"], list[Path]] = every_write)
                 continue
             seen.add(state)
             paths += run.crash_paths()
-            paths += next_paths(run)  # may advance the run
+            paths += next_paths(run)  # `every_write` also advances the run, possibly to its end
             if run.alive:
                 continue
 
@@ -194,7 +195,7 @@ class Run:
     responses: list[list[Any]] = field(default_factory=list)
     waiting: list[_Call | None] = field(default_factory=list)
     _contexts: list[greenlet] = field(default_factory=list)
-    _current: int = -1  # the index of the running function, or -1 between turns
+    _current: int = _NONE_RUNNING  # the index of the running function
 
     def __post_init__(self) -> None:
         self.errors = [None] * len(self.functions)
@@ -256,7 +257,7 @@ class Run:
 
     def suspend_before(self, call: _Call) -> None:
         """Suspend the running function just before it makes `call`."""
-        if self._current >= 0:
+        if self._current != _NONE_RUNNING:
             self.waiting[self._current] = call
             getcurrent().parent.switch()
 
@@ -279,7 +280,7 @@ class Run:
             context.switch()
         else:
             context.throw(error)
-        self._current = -1
+        self._current = _NONE_RUNNING
 
     def _run(self, number: int) -> None:
         try:
@@ -438,6 +439,7 @@ def _deliver_ticket(round_: int) -> RacingFunction:
 def _ready_to_close(round_: int) -> Federation:
     """Return a federation in which both clients have a receipt, and the parent has not handled either receipt."""
     federation = Federation(federation_settings(PAIR, rounds=2, quorum=2)).start()
+    # Events are delivered in order, so birch's receipt is written before the event of alder's receipt is due.
     _pause_at(federation, keys.Receipt("orchard", round_, "alder"))
     return federation
 

@@ -11,7 +11,7 @@ Kind = Literal["kill -9", "stall", "cut off", "faulty network", "full disk"]
 _DURATIONS: dict[Kind, tuple[float, float]] = {  # the shortest and the longest duration, in seconds
     "kill -9": (0.0, 3.0),  # until the process is restarted
     "stall": (30.0, 30.0),  # three times the functions' time limit
-    "cut off": (9.0, 18.0),  # longer than the 6 s for which a request is retried
+    "cut off": (9.0, 18.0),  # all requests fail, for longer than the 6 s for which a request is retried
     "faulty network": (5.0, 15.0),  # a third of the requests fail or are delayed
     "full disk": (5.0, 15.0),
 }
@@ -59,7 +59,8 @@ class Victims:
                 return (*self.hosts, *self.clouds)
             case "full disk":
                 return self.disks
-        return self.clouds
+            case "cut off" | "faulty network":
+                return self.clouds
 
 
 def kills(seed: int, victims: Victims, scale: float = 1.0) -> Iterator[Disturbance]:

@@ -58,6 +58,7 @@ def test_the_range_of_a_column_is_found_wherever_it_lies(centre, spread, generat
     table, train, test = split_numeric_table(centre + spread * standard, targets, classes=0)
     model, _ = fit(table, train)
     assert r2_score(test.values["y"], model.outputs(test.values)[:, 0]) > 0.88  # the true model's R² is 0.9
+    # The ends of the learned range, in standard deviations from the column's mean.
     low, high = (model.ranges[0] - centre) / spread
     assert -8 < low < -1.5
     assert 1.5 < high < 8
@@ -120,7 +121,7 @@ def test_exact_fit_of_a_small_table_matches_logistic_regression(load, classes):
 
 def test_the_metrics_are_those_of_scikit_learn(generator):
     targets = generator.integers(3, size=500)
-    logits = generator.normal(size=(500, 3)).round(0)
+    logits = generator.normal(size=(500, 3)).round(0)  # rounding creates ties, which the AUC must handle
     outputs = np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True)
     metrics = measure(outputs, targets)
     assert metrics["auc"] == pytest.approx(roc_auc_score(targets, outputs, multi_class="ovr"))
@@ -187,5 +188,5 @@ def test_zero_inflated_range_is_found_under_heavy_noise(generator):
         model, _ = fit(table, train, epsilon=1.5, rounds=1, seed=seed)
         _, upper_end = model.ranges[0]
         upper_ends.append(upper_end)
-    assert min(upper_ends) > 0.005
+    assert min(upper_ends) > 0.005  # the range never collapses onto the zeros
     assert 1 < np.median(upper_ends) < 15

@@ -75,6 +75,8 @@ def test_a_task_that_is_one_file_cannot_import_from_a_subfolder(tmp_path, import
 
 @pytest.mark.parametrize("entry", ["compiled", "not-a-name", "bundle.zip", "linked"])
 def test_imports_outside_the_digest_are_refused(tmp_path, entry):
+    # The digest covers only .py files in folders whose names are Python identifiers. It leaves out bytecode, archives
+    # and symbolic links to folders.
     imports = f"sys.path.insert(0, str(HERE / {entry!r}))\nimport helper"
     task = write(tmp_path / "project", {"task.py": HEAD + imports + TAIL, "not-a-name/helper.py": "VERSION = 1"})
     plant_bytecode(tmp_path, task / "compiled/helper.pyc")
@@ -93,7 +95,7 @@ def test_the_folder_cannot_be_imported_as_a_package_from_above(tmp_path):
 
 def test_task_files_do_not_shadow_libraries_for_other_code(tmp_path, monkeypatch):
     task = write_task(tmp_path / "project", IMPORTS["inserted"])
-    plant_bytecode(tmp_path, task / "src/colorsys.pyc")
+    plant_bytecode(tmp_path, task / "src/colorsys.pyc")  # named like a module of the standard library
     run_approved(task)
     monkeypatch.delitem(sys.modules, "colorsys", raising=False)
     assert hasattr(importlib.import_module("colorsys"), "rgb_to_hsv")

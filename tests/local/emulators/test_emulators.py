@@ -36,7 +36,7 @@ with emulation.{cloud}() as environment:
 def is_answering(address: str) -> bool:
     try:
         urllib.request.urlopen(f"http://{address}", timeout=5).close()
-    except urllib.error.HTTPError as answer:
+    except urllib.error.HTTPError as answer:  # an error status is an answer too
         answer.close()
     except (urllib.error.URLError, ConnectionError):
         return False
@@ -100,6 +100,7 @@ def test_gcs_enforces_generations_under_a_race() -> None:
 def test_emulator_survives_an_absent_or_failing_listener(
     cloud: str, listener: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The listener is the callback that receives an event for each new object."""
     if cloud == "azure" and emulation.find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
     start = {"gcs": emulation.gcs, "azure": emulation.azure}[cloud]
@@ -137,7 +138,7 @@ def test_acknowledged_writes_survive_a_kill(cloud: str, tmp_path: Path, monkeypa
             store.remove(f"removed-{number}")
             store.create(f"key-{number}", bytes(range(number)))
             before = {info.key: (info.version, info.created) for info in store.list("")}
-            emulator.restart()  # immediately, so that a delayed write would be lost
+            emulator.restart()  # kills it immediately, so that a delayed write would be lost
             assert {info.key: (info.version, info.created) for info in store.list("")} == before
         for number in range(5):
             assert store.read(f"key-{number}") == bytes(range(number))

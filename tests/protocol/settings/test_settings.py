@@ -161,7 +161,7 @@ FEDERATION_MISTAKES: list[tuple[str, Any, str]] = [
     ("name", "../x", NAME_RULE),
     ("name", "a" * 64, NAME_RULE),
     ("name", "a\n", NAME_RULE),
-    ("name", "ledger", "not 'ledger'"),
+    ("name", "ledger", "not 'ledger'"),  # reserved for the folder of the privacy ledgers
     ("name", 7, "a valid string"),
     ("rounds", MISSING, "is missing"),
     ("rounds", 0, "greater than or equal to 1"),
@@ -310,7 +310,12 @@ def test_momentum_is_refused_with_adam() -> None:
 
 
 def test_all_contradictions_are_in_one_error() -> None:
-    wrong = {"client.0.id": "hospital-a", "round.quorum": 3, "stop.patience": 2, "train.momentum": 0.9}
+    wrong = {
+        "client.0.id": "hospital-a",  # the other client has this id too
+        "round.quorum": 3,  # there are only two clients
+        "stop.patience": 2,  # needs shared metrics
+        "train.momentum": 0.9,  # EXAMPLE_DP needs plain SGD
+    }
     problems = mistakes(FEDERATION, FederationSettings, {"privacy": dict(EXAMPLE_DP), **wrong})
     assert [problem.partition(":")[0] for problem in problems] == ["client", "round.quorum", "train", "stop.patience"]
     assert "hospital-a" in problems[0]
@@ -337,7 +342,7 @@ def test_a_federation_without_a_privacy_section_is_refused() -> None:
         b"a = " + b"{a = " * 10_000 + b"1" + b"}" * 10_000,  # deeply nested tables
         b"a" + b".a" * 10**4 + b" = 1",
         b"[" + b"a." * 10**4 + b"a]",
-        b"a = " + b"9" * 5000,
+        b"a = " + b"9" * 5000,  # more digits than Python converts to an integer
         b"a = 0x" + b"f" * 5000,
     ],
     ids=lambda content: repr(content[:20]),
@@ -585,7 +590,7 @@ def test_a_mistake_in_a_mechanism_is_named(privacy: dict[str, Any], name: str, v
 def test_any_other_mechanism_gives_another_digest() -> None:
     digests = {federation(privacy=privacy).sha256 for privacy in (NO_DP, EXAMPLE_DP, CLIENT_DP, DP_SGD)}
     digests |= {federation(privacy={**EXAMPLE_DP, name: 0.5}).sha256 for name in ("epsilon", "delta", "clip_norm")}
-    assert len(digests) == 7
+    assert len(digests) == 4 + 3  # all digests differ
 
 
 STRATEGIES: list[dict[str, Any]] = [
@@ -654,7 +659,9 @@ STRATEGY_MISTAKES: list[tuple[dict[str, Any], str]] = [
     ),
     ({"strategy": {"name": "multi-krum", "byzantine": 1}, "round.quorum": 4}, "strategy.byzantine: multi-krum needs"),
     ({"strategy": {"name": "multi-krum", "byzantine": 2}}, "strategy.byzantine: multi-krum needs 2f + 3 updates"),
+    # `select` is at most the quorum of 5, minus the one Byzantine site.
     ({"strategy": {"name": "multi-krum", "byzantine": 1, "select": 5}}, "strategy.select: expected at most 4"),
+    # Precision weights need the Ornstein-Uhlenbeck mechanism with debias = "exact".
     (PRECISION, 'strategy.weights: "precision" weights by the known noise'),
     (PRECISION | {"privacy": {**EXAMPLE_DP, "debias": "optimal"}}, 'strategy.weights: "precision" weights'),
 ]

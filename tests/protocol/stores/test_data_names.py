@@ -29,12 +29,14 @@ def test_prefix_is_copied_without_directory_markers(bucket, tmp_path):
 
 @pytest.mark.parametrize("name", ["../outside", "a/../../outside", "/outside", "a//b", "x" * 300])
 def test_a_name_that_would_leave_the_local_copy_is_refused(tmp_path, name):
+    """A name is also refused if one of its parts is empty, or is too long for a file name."""
+
     class Listing(S3Store):
         def __init__(self):
             CloudStore.__init__(self, "s3://own", "")
 
         def _page(self, prefix, delimiter, token):
-            return Page([CloudObject(f"lake/{name}", 1, "1", 0, 0)], [], None)
+            return Page([CloudObject(f"lake/{name}", size=1, version="1", created=0, now=0)], [], None)
 
     with pytest.raises(SettingsError, match="cannot be a local path"):
         fetch(Listing(), "lake/", tmp_path / "copies")

@@ -101,7 +101,7 @@ def test_times_are_those_of_the_stores_clock() -> None:
     federation.clock.advance(3)
     federation.deliver_all()
     summary, (line,) = read_bucket(federation.parent_bucket, "orchard")
-    assert summary["seconds"] == line["seconds"]["total"] == 28
+    assert summary["seconds"] == line["seconds"]["total"] == 5 + 20 + 3
     spans = {(step, client): (start, end) for step, client, start, end in line["spans"]}
     assert spans["answer", "alder"] == (0, 5)
     assert spans["answer", "birch"] == (0, 25)
@@ -138,7 +138,7 @@ def test_page_shows_and_labels_shared_metrics() -> None:
     assert "Source The shared bucket alone." in text
     rows = {row[0]: row for row in page_of(run_with_incidents()).rows}
     assert rows["round"][2:4] == ["shared AUC", "shared accuracy"]
-    assert rows["0"][2:4] == ["0.500", "78.1 %"]
+    assert rows["0"][2:4] == ["0.500", "78.1 %"]  # birch's 75 % on 50 examples, and cedar's 100 % on 7
 
 
 def test_page_without_metrics_explains_the_missing_test_set() -> None:

@@ -31,7 +31,8 @@ def parties(tmp_path):
 
 
 def test_renaming_the_coordinator_keeps_a_concurrent_admission(parties, monkeypatch):
-    # `invite` calls this function between reading the member list and publishing the next one.
+    # `invite` calls this function between reading the member list and publishing the next one. Its list is then
+    # out of date, so it must fail instead of dropping basel.
     monkeypatch.setattr(invite, "create_consortium", lambda *_: parties.admit("basel"))
     parties.parent("invite federation.toml --name cardio --coordinator Office", status=1)
     assert "basel" in parties.parent("admit")
@@ -52,6 +53,7 @@ def test_member_that_requires_dp_refuses_an_exact_study(parties):
 
 @pytest.mark.parametrize(("answer", "accepted"), [(True, ("dp-sgd", "ornstein-uhlenbeck")), (False, None)])
 def test_interactive_join_asks_about_dp_once(parties, monkeypatch, answer, accepted):
+    """`answer` says whether the member requires DP. `accepted = None` allows any mechanism, including "none"."""
     answers = [answer]  # a second question would fail on the empty list
     monkeypatch.setattr(join, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: answers.pop())
@@ -63,6 +65,7 @@ def test_interactive_join_asks_about_dp_once(parties, monkeypatch, answer, accep
 
 @pytest.mark.parametrize(("requires_dp", "answer", "min_rows"), [(False, 11, 11), (False, 0, None), (True, 11, None)])
 def test_an_interactive_join_offers_a_minimum_for_exact_studies(parties, monkeypatch, requires_dp, answer, min_rows):
+    """A member that requires DP joins no exact study, and so is not asked. The answer 0 means no minimum."""
     answers = [answer]  # a second question would fail on the empty list
     monkeypatch.setattr(join, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: requires_dp)
@@ -202,6 +205,7 @@ def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
 
 @pytest.mark.parametrize(("added", "changed"), [("age", "age.group"), ("age.unit", "age")])
 def test_added_column_hides_no_change_to_another(added, changed):
+    """A name may contain a dot, so the path of one column can look like a setting of the other."""
     earlier = table_settings(table=schema({changed: NUMERIC}))
     later = table_settings(table=schema({added: NUMERIC, changed: NUMERIC | {"unit": "years"}}))
     settings = [change.setting for change in describe_changes(earlier, later)]

@@ -56,6 +56,7 @@ class ClientMachine:
     def write(self, client: dict[str, str], sha256: str | None = None) -> None:
         """Write client.toml with the top-level settings in `client`. `sha256` overrides the pinned settings digest."""
         privacy = self.settings.privacy
+        # Training saves a checkpoint every quarter of the time limit, which is in seconds.
         lines = ['id = "alder"', f'state = "{self.state}"', "time_limit = 1"]
         lines += [f'{name} = "{value}"' for name, value in client.items()]
         lines += ["[[agreement]]", 'federation = "orchard"', 'task = "task.py"', f'parent = "{self.parent.url}"']
@@ -70,7 +71,7 @@ class ClientMachine:
 
     def sweep_parent(self) -> bool:
         """Let the parent's timer fire; return whether the run is over."""
-        parent_rounds.sweep(Parent(self.parent, lambda _: self.parent, time_limit=0), "timer")
+        parent_rounds.sweep(Parent(self.parent, open_inbox=lambda _: self.parent, time_limit=0), "timer")
         return exists(self.parent, str(keys.Finished("orchard")))
 
     def models(self) -> list[bytes]:

@@ -37,7 +37,7 @@ OUTLIER_FACTORS = (1.0, 1e30, math.nan, 1e-42)  # the removed row is multiplied 
 CONTROL = 5.0
 MAX_CONTROL_ATTEMPTS = 200  # the search stops waiting for such a control after this many comparisons
 UNEVEN_SHARE = 1 / 3  # the share of comparisons in which rounding is forced to depend on a row's position
-NARROW_SHARE = 1 / 2  # the share of comparisons that add gradients in float32, as is done for large models
+FLOAT32_SHARE = 1 / 2  # the share of comparisons that add gradients in float32, as is done for large models
 SPARSE_SHARE = 1 / 2  # the share of comparisons in which a third of the slots are empty, as under DP-SGD
 CONTROL_MICRO_BATCH = 64  # at this size, rounding depends on a row's position on most processors
 
@@ -64,7 +64,7 @@ def search(seed: int, device: str = "cpu") -> Iterator[RowEffect]:
     draw = Random(seed)
     while True:
         for layer in BODIES:
-            with uneven_rounding(draw.random() < UNEVEN_SHARE), use_float32_sums(draw.random() < NARROW_SHARE):
+            with uneven_rounding(draw.random() < UNEVEN_SHARE), use_float32_sums(draw.random() < FLOAT32_SHARE):
                 compared = compare(draw, layer, device)
             yield compared
 
@@ -95,6 +95,7 @@ def compare(draw: Random, layer: str, device: str) -> RowEffect:
 
     slots_after_removal = slots_without_row(slots, removed_row)
     moved = movement(with_outlier, slots, slots_after_removal, micro_batch)
+    # The control packs the rows in order into the same number of slots, so the removal shifts every later row.
     control = movement(
         x, ordered_slots(row_count), ordered_slots(row_count - 1, declared=row_count), CONTROL_MICRO_BATCH
     )

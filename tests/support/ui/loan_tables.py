@@ -19,6 +19,7 @@ HEADER = "patient_id,months,purpose,since,comment,outcome"
 def run_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunCli]:
     """A function that runs a command in an empty folder and returns its output."""
     monkeypatch.chdir(tmp_path)
+    # Run the sites without a pool of worker processes, and keep the commands from adding a global log handler.
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.statistics.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)

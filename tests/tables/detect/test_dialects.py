@@ -196,7 +196,7 @@ def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
     for _ in range(700):
         line = "".join(draw.choices(['"', '"', ",", ",", "a", " ", "é", "\\", "\ufeff"], k=draw.randrange(1, 8)))
         columns = split_lines(line + "\n", ",", quoting=True, width=2, positions=[0, 1])
-        if columns:
+        if columns:  # None unless Arrow accepts the line as a row of two cells
             assert [column.texts()[0] for column in columns] == delimited.split_row(line, ","), line
             accepted_lines += 1
     assert accepted_lines > 30
@@ -211,6 +211,7 @@ def test_parquet_shards_with_hive_partitions_give_the_same_rows(tmp_path):
     arrow = arrow.set_column(1, "dose", arrow["dose"].cast(pa.float32()))
     parquet.write_to_dataset(arrow, tmp_path / "lake", partition_cols=["ward"])
     (tmp_path / "lake/_SUCCESS").write_text("done")
+    # Parquet stores numbers and not text, so the declared decimal comma must have no effect.
     assert_rows(declared(tmp_path / "lake", decimal=","), rows, tmp_path)
     (tmp_path / "lake/_delta_log").mkdir()  # marks a Delta Lake table, whose files may still hold deleted rows
     with pytest.raises(TaskError, match="deleted rows"):
@@ -261,7 +262,7 @@ def test_renames_level_maps_factors_and_missing_codes_are_applied(tmp_path):
 
 def test_stray_quotation_marks_never_swallow_rows(tmp_path):
     rows = draw_rows(5)
-    notes = {3: '"tall', 9: '5"'}
+    notes = {3: '"tall', 9: '5"'}  # by row. These seem to quote everything from row 3 (line 5) to row 9.
     lines = []  # joined by hand, because a CSV writer would escape the quotation marks
     for index, row in enumerate(rows):
         cells = ["" if value is None else str(value) for value in row]
@@ -331,12 +332,13 @@ def test_dates_are_read_without_guessing_the_order():
     assert {parse_day(text) for text in written} == {march_4}
     assert parse_day("3/4/24 8:30 PM", "%m/%d/%Y") == march_4
     assert parse_day("45355", "excel") == march_4
+    # A date with dots has the day first. With slashes and the year last, it needs a format even if the day exceeds 12.
     assert np.isnan([parse_day(text) for text in ("04/03/2024", "30/01/2024", "2023-02-29", "March 2024")]).all()
 
 
 def test_codes_keep_their_leading_zeros():
     level_keys = [level_key(text) for text in ("007", "1.0", "1,50", "100", " None ", "N/A")]
-    assert level_keys == ["007", "1", "1.5", "100", "none", ""]
+    assert level_keys == ["007", "1", "1.5", "100", "none", ""]  # the empty key is a missing value
 
 
 def test_a_superscript_is_not_read_as_a_digit():

@@ -28,6 +28,7 @@ STALE = {
     "failed attempt": ("t", CLEAN | {"t/part-0-tid-2-y.csv": ROWS}),
     "overwritten": ("t", CLEAN | {f"t/{OLD}": ROWS}),
     "running job": ("t", {"t/a.csv": ROWS, "t/_temporary/0/task/b.csv": ROWS}),
+    # Hudi, Delta and Iceberg tables keep the files of their earlier versions. Each is recognised by its metadata.
     "hudi": ("t", {"t/a.csv": ROWS, "t/.hoodie/hoodie.properties": "x"}),
     "hudi within": ("t", {"t/u/a.csv": ROWS, "t/u/.hoodie/hoodie.properties": "x"}),
     "delta partition": ("t/y=1/m=2", {"t/y=1/m=2/a.csv": ROWS, "t/_delta_log/0.json": "{}"}),
@@ -73,7 +74,7 @@ def test_stale_parts_are_refused_with_a_remedy(write_export, case):
 
 
 def test_stray_marker_does_not_block_a_clean_export(write_export):
-    stray_marker = {"t/_started_3": ""}
+    stray_marker = {"t/_started_3": ""}  # job 3 never committed, but it wrote no part either
     export = write_export("t", CLEAN | stray_marker)
     assert [shard.name for shard in list_shards(export)] == [NEW]
 

@@ -40,6 +40,7 @@ def test_spellings_of_yes_and_no_become_two_levels(tmp_path):
     ],
 )
 def test_one_sites_digits_and_anothers_booleans_become_two_levels(tmp_path, spelling, levels, needs_confirming):
+    """1 always means true, but a questionnaire may use 1 for no. So only yes/no needs confirming."""
     files = [write_site(tmp_path / "digits", ("0", "1")), write_site(tmp_path / "words", spelling)]
     proposal = propose(files)
     assert proposal.table.columns["smoker"].levels == proposal.table.classes == levels

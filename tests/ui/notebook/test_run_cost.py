@@ -47,6 +47,7 @@ def list_forked_clients(study, monkeypatch, training_seconds):
 
 
 def test_a_small_study_starts_no_fork(study, monkeypatch):
+    """The simulator forks only if a round's training takes at least 0.3 s."""
     forked, _ = list_forked_clients(study, monkeypatch, training_seconds=0.2)
     assert forked == []
 
@@ -54,6 +55,7 @@ def test_a_small_study_starts_no_fork(study, monkeypatch):
 def test_slow_clients_take_turns_in_forks(study, monkeypatch):
     forked, rounds = list_forked_clients(study, monkeypatch, training_seconds=1)
     assert len(forked) == rounds - 1  # the first round has no timing yet, and is assumed to be too short for a fork
+    # The clients form two groups. One trains in this process and one in the fork, and they swap in each round.
     assert sorted(forked[0] + forked[1]) == study.settings.roster
 
 

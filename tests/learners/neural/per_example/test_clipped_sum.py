@@ -223,7 +223,9 @@ def parametrised():
     return nn.Sequential(nn.utils.parametrizations.weight_norm(nn.Linear(6, 5)), nn.Tanh(), nn.Linear(5, 3))
 
 
-# Each entry has a function that builds the model, and the names of the weights whose layers are hooked.
+# Each entry has a function that builds the model, and the names of the weights whose layers are hooked. A layer is
+# not hooked if it runs twice, shares a parameter, or has an input that is later changed in place. Unsupported layers
+# and options, such as Conv1d and padding="same", are not hooked either.
 MODELS = {
     "all linear": (
         lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3, bias=False)),
@@ -351,7 +353,7 @@ def test_float32_sum_matches_within_rounding_error(generator, name, clip_norm):
 
 def test_wide_embedding_is_clipped_per_example_in_chunks():
     torch.manual_seed(1)
-    width = 2**13
+    width = 2**13  # a chunk of 2¹⁸ elements then holds only 5 of the 12 examples
     model = nn.Sequential(nn.Embedding(9, width), nn.Flatten(), nn.Linear(6 * width, 3)).double()
     x = torch.randint(9, (12, 6))
     y = torch.randint(3, (12,))
@@ -498,13 +500,13 @@ def test_one_example_moves_the_sum_by_at_most_the_clip_norm(generator):
     assert 0.25 * (1 - 1e-9) < max(moves) <= 0.25
 
 
-@pytest.mark.parametrize("hidden", [False, True])
-def test_bound_holds_for_weights_that_magnify_rounding(generator, hidden):
+@pytest.mark.parametrize("has_hidden_layer", [False, True])
+def test_bound_holds_for_weights_that_magnify_rounding(generator, has_hidden_layer):
     """A malicious parent's weights make the outputs differences of huge numbers, so only rounding errors remain."""
     x = torch.tensor(generator.standard_normal((135, 200)), dtype=torch.float32)
     y = torch.tensor(generator.integers(3, size=135))
     torch.manual_seed(1)
-    if hidden:
+    if has_hidden_layer:
         model = nn.Sequential(nn.Linear(200, 32), nn.Tanh(), nn.Linear(32, 3))
     else:
         model = nn.Sequential(nn.Linear(200, 3))
@@ -612,7 +614,7 @@ def test_out_of_range_index_in_one_row_raises_no_error():
 
     model = nn.Sequential(Shifted(10, 3), nn.Linear(3, 3))
     model[0].register_buffer("offset", torch.tensor(1))
-    # The offset moves only the last row's index, 9, out of the embedding's range.
+    # The offset moves only the last row's index, 9, out of the embedding's range. That row's vector becomes NaN.
     clipped = clipped_gradient_sum(model, functional.cross_entropy, torch.arange(10), torch.zeros(10).long(), 1.0)
     assert clipped.non_finite == 1
 
@@ -718,6 +720,7 @@ def test_one_row_cannot_change_later_predictions_through_a_buffer():
     model = RunningMean()
     x = torch.zeros(640, 6)
     y = torch.ones(640).long()
+    # With this bias, every row of zeros is correctly predicted as class 1.
     model.linear.bias.data = torch.tensor([0.0, 1.0, 0.0])
     x[0] = math.inf
     assert correct_count(model, x, y, ordered_slots(640)) == 639

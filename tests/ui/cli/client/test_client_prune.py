@@ -23,6 +23,7 @@ from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_
 # The ledger entry that records the pruning. Entry 0 opens the ledger, and each of the three answered rounds adds two
 # entries: one for its charge and one for its release.
 PRUNING_ENTRY = f"{LEDGER}000007.json"
+DATASET = "data"  # the name of alder's privacy ledger
 CLIENT = """
 id = "alder"
 data = "rows.csv"
@@ -51,7 +52,7 @@ def prune(federation: PrivateFederation) -> list[int]:
     """Prune alder's releases, and return their rounds."""
     state = federation.states["alder"]
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
-    prune_releases(state, "data", removable.values())
+    prune_releases(state, DATASET, removable.values())
     return list(removable)
 
 
@@ -64,7 +65,7 @@ def test_prune_removes_and_records_only_closed_releases(federation: PrivateFeder
     assert removed == {release(0), release(1)}
     added = after.keys() - before.keys()
     assert added == {PRUNING_ENTRY}
-    chain = Ledger(state, "data").chain()
+    chain = Ledger(state, DATASET).chain()
     assert chain.pruned == set(list(chain.charges)[:2])
     assert prune(federation) == []
     assert contents(state) == after
@@ -73,6 +74,7 @@ def test_prune_removes_and_records_only_closed_releases(federation: PrivateFeder
 
 
 def test_the_newest_release_stays_though_its_round_has_closed(federation: PrivateFederation) -> None:
+    """The client needs its newest release, here of round 3, to detect a truncated ledger."""
     federation.deliver_all()
     assert federation.finished
     assert prune(federation) == [0, 1, 2]
@@ -97,7 +99,7 @@ def test_interrupted_prune_is_completed_by_the_next(federation: PrivateFederatio
     plan = Crash(f"create {PRUNING_ENTRY}", "after", Killed)
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
     with suppress_injected_failures():
-        prune_releases(CrashingStore(state, plan), "data", removable.values())  # type: ignore[arg-type]
+        prune_releases(CrashingStore(state, plan), DATASET, removable.values())  # type: ignore[arg-type]
     assert plan.crashed
     entries = [info.key for info in state.list(LEDGER)]
     assert prune(federation) == [0, 1]
@@ -109,7 +111,7 @@ def test_prune_works_without_a_ledger() -> None:
     federation = Federation().run()
     state = federation.states["alder"]
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
-    prune_releases(state, "data", removable.values())
+    prune_releases(state, DATASET, removable.values())
     remaining = state.list(keys.releases("orchard"))
     assert [info.key for info in remaining] == [release(2)]
 
