@@ -95,6 +95,7 @@ def score_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
         low = group.predicted_from or 0.0
         high = group.predicted_below or 1.0
         in_group = (risks >= low) & ((risks < high) | (high == 1))  # the last group includes a risk of exactly 1
+        # No interval contains NaN, so a released group without rows counts as a miss.
         observed_share = is_true_class[in_group].mean() if in_group.any() else np.nan
         yield score_estimate("calibration", group.observed_share, observed_share)
 
@@ -243,7 +244,7 @@ def list_studies(
     files = sorted(folder.glob("site-*.csv"))
     target = _find_target(folder, files[0])
     with TemporaryDirectory() as scratch:
-        federation_from(Path(scratch, "study"), files, target, person="")
+        federation_from(Path(scratch, "study"), files, target, person="")  # "" turns off the detection of persons
         settings = read_federation(Path(scratch, "study/federation.toml"))
     table = study_of(settings).table.model_copy(update={"method": method})
 

@@ -78,6 +78,7 @@ def run_study(
     total_sd = site_sd * math.sqrt(len(sites))
     row_count = sum(map(len, sites.values()))
     study = StudyParameters(table, rounds=1, rows=row_count, noise_sd=total_sd, sites=tuple(sites))
+    # With per-site results, `learner` is a wrapper that keeps a state per site. `reporter` reads any one state.
     learner = ValidationKind.build_learner(study)
     reporter = ValidationLearner(study)
     state = learner.initial_state()
@@ -96,7 +97,7 @@ def run_study(
         if site_state is not None:
             findings[site] = reporter.report(site_state)
     if len(reporter.groups) > 1:
-        for level in reporter.groups[:2]:  # the two values of the group column `g`
+        for level in reporter.groups[:2]:  # the two levels of `g`, without the extra group for unlisted values
             findings[f"group {level}"] = reporter.report(state, level)
     return findings
 

@@ -49,7 +49,7 @@ def train_and_evaluate(system: str, rows: int) -> None:
             clip_norm=1.0,
             noise_multiplier=1.0,
             sampling_probability=0.25,
-            steps=4,
+            steps=4,  # each samples a quarter of the rows, which makes one pass on average
             learning_rate=0.1,
             declared_examples=rows,
         )

@@ -28,7 +28,7 @@ def test_shares_are_requested_concurrently() -> None:
 
     cohort = federation.cohort(0)
     assert cohort is not None
-    send_requests(federation.parent_bucket, open_inbox, federation.settings, cohort, ReadCache(), len(inboxes))
+    send_requests(federation.parent_bucket, open_inbox, federation.settings, cohort, ReadCache(), at_once=len(inboxes))
     assert sorted(opened_inboxes) == sorted(inboxes)
 
 
@@ -43,6 +43,7 @@ def test_void_outcome_verifies_despite_a_late_answer() -> None:
     assert void_outcome is not None
     assert void_outcome.void_because == "answers"
     # Simulate a race: the fourth answer arrives after the parent has decided on the outcome, but before it is stored.
+    # `decide_outcome` has already stored it, so remove it, and store it again after the answer.
     federation.parent_bucket.remove(str(keys.Outcome("orchard", 0)))
     client_rounds.unmask(federation.client("doug"), "orchard", 0)
     federation.clock.advance(1)

@@ -1,6 +1,9 @@
 """Whole runs of the production handlers, with three clients, three rounds and unreliable event delivery.
 
 The expected models are computed with NumPy only (tests/support/federations/arithmetic.py).
+
+The quorum is 2 by default. `overrides[client, round]` replaces a client's answer, and `lambda: None` makes the client
+absent. `run(lossy=True)` delivers no event. Each access to `federation.parent` gives a new instance with empty caches.
 """
 
 from collections.abc import Callable, Sequence
@@ -111,6 +114,7 @@ def test_reordered_events_and_sweeps_change_nothing(seed: int):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_noisy_client_uploads_once_per_round(seed: int):
+    """A noisy client gets a different update each time it trains, as with differential privacy."""
     federation = Federation(federation_settings(quorum=3), noisy=True)
     federation.run(order=Random(seed), duplicates=True, sweeps=Random(seed))
     assert len(federation.uploads()) == len(CLIENTS) * federation.settings.rounds
@@ -158,7 +162,7 @@ def test_a_store_may_list_its_objects_in_any_order():
 def test_settings_and_first_model_are_enough_to_start():
     federation = Federation()
     put(federation.parent_bucket, "orchard/public/federation.json", federation.settings.to_bytes())
-    first = file_of(FIRST, {"made-by": "another tool"}, ["steps", "layer.bias", "layer.weight"])
+    first = file_of(FIRST, {"made-by": "another tool"}, order=["steps", "layer.bias", "layer.weight"])
     put(federation.parent_bucket, "orchard/public/models/000000.safetensors", first)
     _, *trained_models = federation.run().models
     _, *expected_models = reference(federation.settings, FULL_COHORTS)
@@ -250,6 +254,7 @@ def test_tickets_report_the_previous_outcome():
         ("birch", 2): lambda: withdraw(federation, "birch", 2),
     }
     federation.run()
+    # Rounds 1 and 2 each have only one valid update, which is below the quorum. Its sender is told "void".
     assert {client: [ticket.last for ticket in federation.tickets(client)] for client in CLIENTS} == {
         "alder": [None, "withdrawn", "void", "withdrawn"],
         "birch": [None, "averaged", "rejected: missing-tensor", "withdrawn"],

@@ -21,6 +21,7 @@ def test_run_folder_keeps_its_data_path(tmp_path):
 
 def test_a_weight_file_is_read_with_its_ties_and_metadata(tmp_path):
     path = tmp_path / "weights.safetensors"
+    # The metadata declares "head" as another name of the tensor "embedding".
     path.write_bytes(layout.dump({"embedding": np.ones(2, np.float32)}, {"head": "embedding"}))
     weights, metadata = read_weight_file(path)
     assert weights["head"] is weights["embedding"]

@@ -29,6 +29,7 @@ NO_CHARGES = {client: [] for client in CLIENTS}
 
 
 def assert_verifies(consortium, settings):
+    """Assert that every round verifies. A study that never started has no verdicts."""
     assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}
 
 
@@ -43,6 +44,7 @@ def exit_status(consortium, settings):
 @pytest.mark.parametrize("sections", [{}, MASKED], ids=["plain", "masked"])
 def test_an_approved_study_gives_the_mean_of_its_clients(sections):
     consortium = Consortium()
+    # The reference weights the clients by their examples, so replace the uniform weights of MASKED.
     settings = consortium.start(privacy={"mechanism": "none"}, **sections | {"strategy": {"name": "fedavg"}})
     consortium.approve(settings)
     consortium.settle()
@@ -81,6 +83,7 @@ def test_training_waits_for_the_last_approval():
 
 
 def test_decline_ends_a_masked_study_without_charge():
+    """Four approvals meet the quorum, but a masked study needs every member's key to start."""
     consortium = Consortium([*CLIENTS, "doug", "elm"])
     settings = consortium.start(quorum=4, **MASKED)
     consortium.approve(settings, "alder", "birch", "doug", "elm")
@@ -187,12 +190,13 @@ def test_study_continues_after_a_withdrawal(sections):
 
 def test_withdrawal_below_quorum_ends_the_study():
     consortium, settings = go_offline_at(keys.Model("grove.first", 1), rounds=5)
+    # Cedar comes back to withdraw. The others go offline, so that they cannot pay for round 1 before the study ends.
     consortium.offline = {"alder", "birch"}
     record_withdrawal(consortium.member("cedar"), settings.name, "tester")
     consortium.settle()
     consortium.offline.clear()
     consortium.settle()
-    assert consortium.ending(settings) == ("abandoned", 2)
+    assert consortium.ending(settings) == ("abandoned", 2)  # round 1 is discarded, which still writes model 2
     assert consortium.charged_rounds(settings) == {client: [0] for client in CLIENTS}
     consortium.assert_clean()
 

@@ -98,6 +98,7 @@ def test_row_or_person_moves_each_sum_by_at_most_one(tmp_path, model, per_person
         read_with_extra_lines(tmp_path, learner, [line.format("new") for line in unit], per_person) for unit in units
     ]
     moves = []
+    # The bound must hold for each round's true global model, and for one that a malicious parent has corrupted.
     for round_, honest in enumerate(honest_states(learner, without.training)):
         for state in (honest, hostile_state(honest, generator)):
             sum_without = learner.row_sum(round_, state, without)
@@ -108,6 +109,7 @@ def test_row_or_person_moves_each_sum_by_at_most_one(tmp_path, model, per_person
 
 def test_a_person_is_left_out_only_if_all_their_rows_are(tmp_path):
     # Person a has a usable row, and b is under age in both rows. "c" and "C" are one person, who lacks an outcome.
+    # The last row belongs to no person, and so adds to no count of persons.
     lines = ["a,10,1,1", "a,50,1,1", "b,10,1,1", "b,11,1,1", "c,10,1,1", "C,50,1,", ",50,1,1"]
     left_out = read_with_extra_lines(
         tmp_path, learner_of("glm", noise_sd=2.0, person="id"), lines, per_person=True
@@ -123,4 +125,4 @@ def test_counts_exclude_a_lost_site(tmp_path):
         sites = 2 if round_ < 6 else 1  # one of two identical sites leaves during the fit
         total = Total(sites * learner.row_sum(round_, state, split), noise_sd=1.0, coverage=sites / 2)
         state = learner.advance(round_, state, total)
-    assert read_flow(state)["excluded"].value == pytest.approx(40)
+    assert read_flow(state)["excluded"].value == pytest.approx(40)  # the rows of the remaining site, instead of 80

@@ -223,6 +223,7 @@ def test_half_a_surrogate_pair_is_refused_anywhere(text: str) -> None:
 
 
 def test_a_whole_surrogate_pair_is_one_character() -> None:
+    """After the pair comes an escaped backslash, so the "ud800" there is plain text."""
     assert strict_json.loads(b'"\\ud83e\\uddb4 \\\\ud800"') == "🦴 \\ud800"
 
 

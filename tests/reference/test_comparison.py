@@ -1,4 +1,7 @@
-"""Which differences between recordings fail the comparison, which are only shown, and which are ignored."""
+"""Which differences between recordings fail the comparison, which are only shown, and which are ignored.
+
+A difference in "data" fails the comparison, and one in "text" is only shown. Timings are ignored.
+"""
 
 import os
 
@@ -31,6 +34,7 @@ def compare(tmp_path):
         ("summary.json", '{"rows": 1}', '{"rows": 1, "warnings": []}', ["data"]),
         ("summary.json", '{"description": "a"}', '{"description": "b"}', ["data"]),
         ("summary.json", "{}", "{", ["data"]),
+        # A schema's descriptions are ignored. In the second case, "description" is the name of a setting.
         ("a.schema.json", '{"description": "a"}', '{"description": "b"}', []),
         ("a.schema.json", '{"description": {"default": 1}}', '{"description": {"default": 2}}', ["data"]),
         ("federation.toml", "rounds = 3 # old", "rounds = 3 # new", ["text"]),
@@ -38,7 +42,7 @@ def compare(tmp_path):
         ("check.json", '{"preflight": {"round_seconds": 1}}', '{"preflight": {"round_seconds": 2}}', []),
         ("check.status", "exit status 1", "exit status 0", ["data"]),
         ("check.txt", "about 1\xa0s, and all rounds 3\xa0s", "about 2\xa0s, and all rounds 6\xa0s", []),
-        ("settings.log", "a" * 64, "b" * 64, ["data", "text"]),
+        ("settings.log", "a" * 64, "b" * 64, ["data", "text"]),  # a digest within a text counts as data
         ("run.log", "warning: few rows", "", ["text"]),
         ("run.log", "round 1/3  0:01 left", "round 1/3  0:07 left", []),
     ],

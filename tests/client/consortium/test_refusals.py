@@ -68,6 +68,7 @@ FORGERIES = {
     ),
     "another member's decision": lambda ready: ready | {"birch": ready["cedar"]},
     "an invented member": lambda ready: ready | {"mallory": signed(ready["birch"], PARENT_KEY, client="mallory")},
+    # A masked study needs the key of every member on its roster.
     "a member left out": lambda ready: {client: ready[client] for client in ("alder", "birch")},
 }
 
@@ -97,6 +98,7 @@ def test_clients_shown_different_keys_cannot_be_unmasked():
     opening = read_opening(consortium.bucket, settings.name)
     colluder_key = read_signing_key(consortium.states["cedar"], NAME)
     alders_view = opening.ready | {"cedar": signed(opening.ready["cedar"], colluder_key, masking_key=new_public_key())}
+    # A member uses the copy of the opening in its private state, so only alder sees this second key of cedar.
     consortium.states["alder"].create(
         str(keys.Opening(settings.name)), opening.model_copy(update={"ready": alders_view}).to_bytes()
     )
@@ -112,7 +114,7 @@ def test_a_study_that_starts_without_an_approval_gets_nothing():
     settings = consortium.start(quorum=2)
     consortium.approve(settings, "birch", "cedar")
     consortium.settle(after=settings.study.wait)
-    assert consortium.ending(settings) == ("rounds", 3)
+    assert consortium.ending(settings) == ("rounds", 3)  # it completed all three rounds
     assert consortium.learners["alder"].calls == []
     assert all(keys.is_heartbeat(info.key) for info in consortium.bucket.list(f"{NAME}/updates/alder/"))
 
@@ -208,7 +210,7 @@ def test_a_closed_study_is_not_reopened():
     # The study has ended without cedar. The parent now pretends that it continues with round 1.
     consortium.bucket.remove(str(keys.Finished(settings.name)))
     replace_object(consortium.bucket, keys.Model(settings.name, 1), model_file(settings, 1, FIRST))
-    assert relay.prepare_study(consortium.member("alder"), settings.name) is None
+    assert relay.prepare_study(consortium.member("alder"), settings.name) is None  # alder will answer no round
 
 
 @pytest.mark.parametrize("data", [b"{", b"[" * 10_000, None], ids=["damaged", "huge", "wrong signature"])

@@ -52,6 +52,7 @@ def write_task(folder, requirements, encoding="utf-8"):
         "torch[opt-einsum]==2.8.0+cpu",
         "numpy<2; sys_platform == 'linux'",
         "numpy @ https://example.org/numpy.whl",
+        # einops is not pinned. The remaining lines fail by their form: a local file, a hash, or conda's syntax.
         "einops @ file:///opt/conda/einops",
         "einops==0.8.1 --hash=sha256:00",
         "-r base.txt",
@@ -83,6 +84,7 @@ def test_compatible_requirement_is_accepted(tmp_path, line):
 
 
 def test_markers_use_each_clouds_python_version(tmp_path):
+    """The functions run Python 3.12 on Google Cloud, and 3.13 on Azure."""
     line = "numpy<2; python_version < '3.13'"
     assert len(conflicts(tmp_path, line, cloud="gcp")) == 1
     assert conflicts(tmp_path, line, cloud="azure") == []
@@ -116,6 +118,7 @@ def test_requirements_in_utf_16_are_packaged_as_text_that_pip_reads(tmp_path):
 
 
 def test_job_requirements_use_the_image_constraints(tmp_path):
+    """A job's container image is built with the constraints.txt that lies beside the folder `cloud`."""
     (tmp_path / "constraints.txt").write_text("pandas==3.0\n")
     add_tasks(tmp_path / "cloud", [write_task(tmp_path / "project", "pandas==2.0\n")], None)
     build_package(tmp_path / "cloud", "gcp", libraries=None, announce=print)  # without a job, there is no conflict

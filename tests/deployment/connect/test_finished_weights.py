@@ -50,6 +50,7 @@ def test_negative_variance_is_reported(tmp_path, caplog):
 
 @pytest.mark.parametrize("names", [["embedding", "head"], ["head"]])
 def test_tied_weight_is_clipped_and_noised_once(tmp_path, names, caplog):
+    # safetensors stores a tied weight once, and its metadata maps the other name to it.
     save_file({"embedding": np.zeros(4)}, tmp_path / "tied.safetensors", {"head": "embedding"})
     federation = Federation(tmp_path, "--epsilon", 8, "--weights", tmp_path / "tied.safetensors")
     # The update's norm is 0.9. Counted twice it would be 1.27, which exceeds the clip norm of 1.
@@ -59,7 +60,7 @@ def test_tied_weight_is_clipped_and_noised_once(tmp_path, names, caplog):
 
 
 def test_undeclared_tie_is_reported(tmp_path, caplog):
-    tied = dict.fromkeys(["a", "b"], np.zeros(4))
+    tied = dict.fromkeys(["a", "b"], np.zeros(4))  # one array under both names
     poll(Federation(tmp_path, "--epsilon", 8, initial=tied).connect()).submit(tied)
     assert 'tied = [["a", "b"]]' in caplog.text
 
@@ -83,6 +84,7 @@ def test_ignored_setting_is_named(tmp_path):
 
 
 def test_model_is_downloaded_once(tmp_path, monkeypatch):
+    """`poll` downloads the model, so `submit` must not read it again."""
     federation = Federation(tmp_path, "--epsilon", 8, initial={"w": np.zeros(200_000)})
     round_ = poll(federation.connect())
     read = type(federation.bucket).read
@@ -124,6 +126,7 @@ def test_metrics_stop_the_study_and_name_its_best_model(tmp_path):
 
     for _ in accuracies:
         federation.answer_round(submit)
+    # The accuracy falls in round 2, so the study stops with that round's result, model 3.
     assert federation.connect().final_model().number == 3
     # Model 1 has the best accuracy. Each round adds 1 to the weights, so they identify the model.
     assert federation.connect().best_model().weights["scale"] == INITIAL["scale"] + 1

@@ -1,4 +1,8 @@
-"""A script trains PyTorch and Keras models with `Round.train`, in a study created by `fedbucket.new_from_model`."""
+"""A script trains PyTorch and Keras models with `Round.train`, in a study created by `fedbucket.new_from_model`.
+
+`Federation(tmp_path)` starts the study in the folder tmp_path/loop. `start` first creates a study from a weight file,
+which does not say which tensors are trained. EXAMPLES has the row counts of the three sites.
+"""
 
 import copy
 
@@ -120,6 +124,7 @@ def test_keras_model_loads_through_its_function(tmp_path, monkeypatch):
     federation = Federation(tmp_path)
     federation.answer_round(lambda client, round_: round_.train(build_keras, draw_rows(8)))
     round_ = poll(federation.connect())
+    # Keras numbers the layers of each new model, so this model's weight names differ from the study's.
     with pytest.raises(TaskError, match="pass the function"):
         round_.load_into(build_keras())
     model = round_.load_into(build_keras)
@@ -196,6 +201,7 @@ def test_parents_weights_cannot_hide_a_fault_from_the_preflight(tmp_path, method
     [{"epsilon": -1}, {"sampling_probability": 2}, {"quorum": 2}, {"untrained": ["typo"]}, {"untrained": ["*"]}],
 )
 def test_invalid_study_leaves_no_folder(tmp_path, arguments):
+    """A quorum of 2 is invalid because secure aggregation among three sites needs all three."""
     (invalid_argument,) = arguments
     with pytest.raises(FedbucketError, match=invalid_argument.replace("_", " ")):
         fedbucket.new_from_model(tmp_path / "loop", {"layer": {"w": np.zeros(2)}}, EXAMPLES, **arguments)

@@ -88,7 +88,7 @@ def test_unreadable_update_is_kept() -> None:
     federation = Federation()
     locked = str(keys.Answer("orchard", "cedar", 0))
     federation.overrides[("cedar", 0)] = lambda: federation.parent_bucket.create(locked, b"unreadable")
-    federation.parent_bucket.closed = {locked}
+    federation.parent_bucket.closed = {locked}  # reading this key is denied
     store = federation.start().parent_bucket
     for _ in range(9):  # the parent fails on the unreadable update, and continues after the deadline
         with suppress(Refused, ExceptionGroup):
@@ -145,7 +145,9 @@ def test_client_detects_a_rollback_after_pruning() -> None:
     }
     federation.deliver_until(keys.Model("orchard", 3))
     prune_all(federation.parent_bucket, before_round=99)
+    # Round 0 has alder's newest update, and round 2 has those of the other clients.
     assert verdicts(federation.parent_bucket) == ["good", "pruned", "good"]
+    # Roll alder's private state back to the start.
     federation.states["alder"] = Bucket(federation.clock)
     for key, data in earlier.items():
         federation.states["alder"].create(key, data)
@@ -177,7 +179,7 @@ class InterruptedStore(MemoryStore):
         super().remove(key)
 
 
-@pytest.mark.parametrize("removals", range(6))
+@pytest.mark.parametrize("removals", range(6))  # two rounds have six updates
 def test_interrupted_prune_verifies_and_resumes(removals: int) -> None:
     bucket = Federation().run().parent_bucket
     with pytest.raises(KeyboardInterrupt):
@@ -211,6 +213,7 @@ def test_forged_record_cannot_remove_other_objects() -> None:
     bucket.create("orchard/rounds/000001/pruned.json", record.to_bytes())
     before = contents(bucket)
     prune_all(bucket, before_round=2)
+    # Only updates that a round's record lists are removed. The forged record lists none, so round 1 stays whole.
     assert {key for key in before if key not in contents(bucket)} == {
         f"orchard/updates/{client}/000000.safetensors" for client in CLIENTS
     }

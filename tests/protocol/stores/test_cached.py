@@ -25,6 +25,7 @@ def store():
 
 
 def read_range(view, key, offset=0, length=5):
+    """Read a range of bytes from the version of the object that the view knows."""
     content = bytearray(length)
     view.read_into(key, offset, memoryview(content), locate(view, key).version)
     return bytes(content)

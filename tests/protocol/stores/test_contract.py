@@ -1,6 +1,10 @@
 """The contract that every store must satisfy. `make conformance` prints these tests' names as its report.
 
 To add a backend, see tests/support/stores/backends.py.
+
+Each test has its own folder, `bucket.prefix`. `bucket.key(name)` is a key in that folder, and `bucket.listed()` returns
+the names in it. `bucket.replace` bypasses the store's rules, as another tool could. `race` runs numbered threads at
+once, and returns the numbers of those that succeeded. `contents` has different bytes for each number.
 """
 
 from __future__ import annotations

@@ -58,5 +58,5 @@ def fit_sites(sites, classes=2, noise_sd=1.3, pair_rounds=0, site_effects=True, 
         coverage = sum(map(len, present.values())) / row_count
         noise = generator.normal(0, round_noise_sd, planned.size)
         total = Total(values + noise, round_noise_sd, coverage, absent=missing)
-        state = learner.advance(round_, state, total if present else None)
+        state = learner.advance(round_, state, total if present else None)  # None is a void round
     return AdditiveKind.load(TableModelFile(table, state, "a test"), "the model"), state

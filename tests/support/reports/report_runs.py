@@ -172,6 +172,7 @@ def comparison_fields(
 
 
 def make_privacy(clients: Sequence[str], epsilon: float = 4.0, spent: Sequence[float] = (3.991,)) -> Json:
+    """Return the privacy section of summary.json. The clients take their spent ε from `spent` in rotation."""
     by_client = {
         client: {"epsilon_spent": spent[index % len(spent)], "epsilon_budget": epsilon, "delta": 1e-5}
         for index, client in enumerate(clients)

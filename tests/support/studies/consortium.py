@@ -130,6 +130,7 @@ class Consortium:
         return federation_settings(clients, name=keys.study_name(NAME, study), **sections)
 
     def start(self, study: str = "first", **sections: Any) -> FederationSettings:
+        """Propose a study. Its rounds begin only after the members have approved it."""
         settings = self.settings(study, **sections)
         propose(self.bucket, settings, model_file(settings, 0, FIRST))
         return settings

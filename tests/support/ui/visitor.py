@@ -57,7 +57,7 @@ def finish(folders, **sections):
     settings = folders.start(**sections)
     for entry in folders.entries:
         assert folders.approve(entry.id).exit_code == 0
-    folders.sweep("birch")  # birch's function must relay its approval to the parent
+    folders.sweep("birch")  # birch reaches the parent only through its cloud function, which relays the approval
     # In each step, the parent opens a round and the members answer. One extra step closes the last round, and the
     # other extra step is a spare.
     folders.step(settings.total_rounds + 2)

@@ -74,6 +74,7 @@ def test_many_sites_and_columns_lengthen_neither_output():
 
 @pytest.mark.lengthy
 def test_many_members_lengthen_only_the_warnings_of_a_proposal(tmp_path):
+    # `MemberFolders.start` needs a member named "birch".
     grove = MemberFolders(tmp_path, [*SITES, "birch"])
     grove.start()
     for site in SITES[:3]:  # so that the summary reports when these members were last seen

@@ -27,7 +27,7 @@ def language_model(**options):
 def classifier():
     return AutoModelForSequenceClassification.from_pretrained({base!r}, num_labels=3, pad_token_id=0)
 
-def built():
+def built_from_config():
     with torch.random.fork_rng([]):
         torch.manual_seed(0)
         return LlamaForCausalLM(LlamaConfig.from_json_file({base!r} + "/config.json"))
@@ -59,6 +59,7 @@ ON_THE_PUBLISHED_BASE = {
     "trained norm": "m = get_peft_model(language_model(), lora()); m.get_base_model().model.norm.requires_grad_()",
 }
 WITH_ITS_OWN_BASE = {
+    # A classifier adds a randomly initialised head, which the published base lacks.
     "pissa": "m = get_peft_model(classifier(), lora('SEQ_CLS', init_lora_weights='pissa'))",
     "add_adapter": "m = classifier(); m.add_adapter(lora('SEQ_CLS', modules_to_save=['score']))",
     "add_adapter, head unfrozen": "m = classifier(); m.add_adapter(lora('SEQ_CLS')); m.score.requires_grad_()",
@@ -97,7 +98,7 @@ def train_and_export(folder, base, body):
     label = 1 if "classifier" in body else [1, 2, 3]
     (folder / "task.py").write_text(TASK.format(base=base, body=body, label=label))
     task = load_task(folder / "task.py")
-    settings = study("none", 4)
+    settings = study(privacy="none", examples=4)
     module = task.model(0)
     initial_file = initial_model(task, settings)
     load_into(module, initial_file)
@@ -127,7 +128,7 @@ def test_adapter_loads_on_the_published_base_and_in_a_study(tmp_path, base, kind
     assert_same_outputs(peft.PeftModel.from_pretrained(task.module.language_model(), tmp_path / "adapter"), trained)
     assert_same_outputs(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter"), trained)
     reloaded = task.model(0)
-    load_into(reloaded, first_model_of(task, study("none"), tmp_path / "adapter"))
+    load_into(reloaded, first_model_of(task, study(privacy="none"), tmp_path / "adapter"))
     assert_same_outputs(reloaded, trained)
 
 
@@ -148,11 +149,11 @@ def test_modified_base_is_exported_too(tmp_path, base, kind):
 def test_pissa_does_not_count_as_modifying_a_built_base(tmp_path, base):
     """PiSSA changes the base's weights when it initialises the adapter. That is no reason to export the base."""
     task, trained, _, result = train_and_export(
-        tmp_path, base, "m = get_peft_model(built(), lora(init_lora_weights='pissa'))"
+        tmp_path, base, "m = get_peft_model(built_from_config(), lora(init_lora_weights='pissa'))"
     )
     assert result.exit_code == 0, result.output
     assert not (tmp_path / "adapter" / "base").exists()
-    assert_same_outputs(peft.PeftModel.from_pretrained(task.module.built(), tmp_path / "adapter"), trained)
+    assert_same_outputs(peft.PeftModel.from_pretrained(task.module.built_from_config(), tmp_path / "adapter"), trained)
 
 
 @pytest.mark.parametrize("kind", REFUSED)
@@ -174,7 +175,7 @@ def test_a_model_without_known_inputs_is_compared_layer_by_layer():
         for weight in layers.parameters():
             torch.nn.init.constant_(weight, 0.1)
         model = peft.get_peft_model(layers, peft.LoraConfig(r=1, target_modules=["0", "2"]))
-        layers[0].scale_layer(scale)
+        layers[0].scale_layer(scale)  # an exported adapter does not record this factor
         return model
 
     unscaled_task = make_task(model=lambda: build(1), data=lambda *_: None)

@@ -27,7 +27,7 @@ def test_parent_and_client_take_turns_until_the_run_is_finished(tmp_path: Path) 
         run("parent", "run", "--once", machine.parent.url)
     run("parent", "run", machine.parent.url)  # it polls once, and ends
     assert exists(machine.parent, "orchard/public/finished.json")
-    assert [verdict.verdict for verdict in verify(machine.parent, "orchard")] == ["good", "good"]
+    assert [verdict.verdict for verdict in verify(machine.parent, "orchard")] == ["good", "good"]  # one per round
 
 
 def test_failed_poll_exits_with_an_error(tmp_path: Path) -> None:
