@@ -112,6 +112,7 @@ def use_public_data(folder: Path, case: Case, seed: int) -> None:
         _substitute(folder / "task.py", r"(?m)^LABELS = .*", lambda _: f"LABELS = {classes}")
         return
     shutil.copy(case.task, folder / "task.py")
+    # The default template names CSV files, but the replacement task reads images.
     for file in (folder / "local.toml", *folder.glob("clients/*.toml")):
         _substitute(file, r"\.csv", lambda _: ".npz")
 
@@ -149,7 +150,7 @@ def main(
     for name in cases or CASES:
         for sites in site_counts:
             for mechanism in mechanisms:
-                if server_rate and mechanism == FULL_BATCH:
+                if server_rate and mechanism == FULL_BATCH:  # only this mechanism uses FedAdam
                     changes = {"strategy.learning_rate": server_rate}
                 else:
                     changes = {}

@@ -77,6 +77,7 @@ class _Forwarder(BaseHTTPRequestHandler):
             if name.lower() not in _CONNECTION_HEADERS:
                 # The Location header of an upload must point to the proxy, and not to the emulator.
                 self.send_header(name, value.replace(self._emulator, self.headers["Host"]))
+        # Prefer the emulator's header: a response to HEAD has no content, but states the object's size.
         self.send_header("Content-Length", response.getheader("Content-Length", str(len(content))))
         self.end_headers()
         self.wfile.write(content)
@@ -95,7 +96,7 @@ def _classify_request(method: str, target: str, body: bytes) -> str:
         is_download = method == "GET"
     else:
         gcs_object = target_of(url.path, query, body)
-        key = ""
+        key = ""  # a listing names no object
         if gcs_object:
             _, key, _ = gcs_object
         is_download = query.get("alt") == "media"

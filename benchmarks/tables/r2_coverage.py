@@ -75,7 +75,7 @@ def run_evaluation_rounds(
     """
     state = dict(sums.initial_state())
     weights = np.ones(len(outcomes))
-    for index, budget_share in enumerate(SHARES):
+    for index, budget_share in enumerate(SHARES):  # one share for each of the two evaluation rounds
         round_noise_sd = noise_sd / np.sqrt(budget_share)
         exact = sums.sum_rows(index, state, predictions, outcomes, weights)
         noised = exact + generator.normal(0, round_noise_sd, sums.size)

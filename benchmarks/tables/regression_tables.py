@@ -24,6 +24,7 @@ class RealModel:
     Attributes:
         source: the R package and the table's name, as PACKAGE::TABLE.
         sites: the column that names each row's site, or the number of sites to divide the rows among at random.
+        target: the outcome column; None for a survival model, whose `request` names its time and event.
         person: the column that identifies a person, if a person can have several rows.
         prepare: a pandas expression that adds the target.
     """

@@ -75,7 +75,7 @@ def write_federation(folder: Path, rounds: int) -> None:
     """Write the settings of all parties, and let `fedbucket bridge flower` write the task."""
     settings = _FEDERATION.format(rounds=rounds, clients=CLIENTS)
     files = {}
-    examples = TRAINED * 4 // 5 // CLIENTS  # the app holds out a fifth
+    examples = TRAINED * 4 // 5 // CLIENTS  # the clients share TRAINED images, and the app holds out a fifth
     for number in range(CLIENTS):
         settings += f'\n[[client]]\nid = "node-{number}"\nexamples = {examples}\n'
         files[f"clients/node-{number}.toml"] = _CLIENT.format(number=number, clients=CLIENTS)
@@ -104,6 +104,7 @@ def accuracies(folder: Path, cache: Path, rounds: int) -> dict[str, Any]:
         return subprocess.check_output([python, "-m", *arguments], cwd=folder, env=environment, timeout=limit)
 
     run_module("fedbucket", "run", "federation/federation.toml")
+    # This module trains with Flower, scores both models, and prints the accuracies as its last line.
     output = run_module("benchmarks.training.flower_quickstart")
     by_system: dict[str, Any] = json.loads(output.splitlines()[-1])
     return by_system

@@ -1,4 +1,7 @@
-"""An invalid upload gets a receipt with the reason for its rejection, and the round continues without it."""
+"""An invalid upload gets a receipt with the reason for its rejection, and the round continues without it.
+
+`federation.upload(client, round, None)` uploads a withdrawal in place of an update.
+"""
 
 import io
 import json
@@ -333,7 +336,7 @@ def test_other_floating_dtypes_are_accepted(dtype: type):
         (other, EXAMPLES["birch"]),
         (trained_weights(FIRST, "cedar", 0), EXAMPLES["cedar"]),
     ]
-    assert federation.models[1] == model_file(federation.settings, 1, mean(members, FIRST), "rounds")
+    assert federation.models[1] == model_file(federation.settings, 1, mean(members, FIRST), final="rounds")
 
 
 def test_value_just_above_float32_max_is_accepted():
@@ -468,6 +471,7 @@ def test_update_replaced_during_validation_is_retried(moment: str):
 @pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["no-tolerance", "tolerance"])
 @pytest.mark.parametrize("replacement", [with_bias(1, 2, 3), b"gone"], ids=["valid", "broken"])
 def test_replaced_member_stops_aggregation(moment: str, stop: dict, replacement: bytes, monkeypatch):
+    """With a tolerance, the parent reads the updates in an extra pass, to measure how much the weights change."""
     monkeypatch.setattr(cached, "SMALL_OBJECT", 0)  # stream the updates instead of caching them, as for a large model
     monkeypatch.setattr(cached, "_HEAD_BYTES", 0)
     federation = Federation(federation_settings(stop=stop)).start()
@@ -508,7 +512,11 @@ def test_restored_member_is_averaged(stop: dict):
     ids=["by name", "by name, of a model with alternating dtypes", "reversed"],
 )
 def test_tensor_order_that_needs_many_reads_is_rejected(mixed_dtypes: bool, reverse: bool, code: str | None):
-    """`mixed_dtypes` makes every second tensor of the model float64. `reverse` reverses the update's tensor order."""
+    """`mixed_dtypes` makes every second tensor of the model float64. `reverse` reverses the update's tensor order.
+
+    The parent reads an update in the model's order, with one request per run of adjacent tensors. A model is sorted by
+    dtype first, but an update that is sorted only by name must still be accepted (`code` is None).
+    """
     names = [f"layer.{number:04d}" for number in range(1200)]
     model = {}
     for number, name in enumerate(names):

@@ -96,7 +96,7 @@ def test_unsampled_client_is_not_reported_missing():
     run_outcome = outcome(federation.parent_bucket, federation.settings, ROUNDS, "rounds")
     assert set(run_outcome.clients) == asked
     assert run_outcome.never_averaged == {}
-    assert asked < set(SIX)
+    assert asked < set(SIX)  # five rounds of one client each cannot ask all six
 
 
 def test_verify_detects_an_unsampled_client_in_a_cohort():

@@ -84,7 +84,7 @@ def test_stop_survives_a_crash_at_any_call(when):
         federation = run(Crash(call_index, when, Killed))
         assert_stopped_and_verified(federation)
         assert federation.models == expected
-        assert count_charges(federation) == [1, 1]
+        assert count_charges(federation) == [1, 1]  # each client paid only for round 0
 
 
 def test_stop_succeeds_and_logs_a_structured_event(caplog):
@@ -95,6 +95,7 @@ def test_stop_succeeds_and_logs_a_structured_event(caplog):
     outcome = status(federation.run().parent_bucket, "orchard").outcome
     assert outcome.exit_status == 0
     assert outcome.warning is None
+    # The stop discards round 1. That still writes model 2, with the weights of model 1.
     event = {"event_type": "federation_ended", "federation": "orchard", "round": 2, "reason": "stopped"}
     assert event in [getattr(record, "fields", None) for record in caplog.records]
 

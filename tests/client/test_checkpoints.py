@@ -97,7 +97,10 @@ def empty_store() -> MemoryStore:
 
 @dataclass
 class Case:
-    """A training task with its settings and private state, shared by any number of invocations."""
+    """A training task with its settings and private state, shared by any number of invocations.
+
+    By default, the random sources `normals` and `uniforms` return zeros, which makes private training deterministic.
+    """
 
     folder: Path
     settings: FederationSettings
@@ -118,7 +121,7 @@ class Case:
     def checkpointer(self, pace: Pace, begun: float = 0.0, model: str = "m") -> Checkpoints:
         """Return the checkpointer of one invocation. `begun` is its start time, and `model` the model's digest."""
         training = {"client": self.client, "model_sha256": model, "settings_sha256": self.settings.sha256}
-        return Checkpoints(self.state, "orchard", 0, lambda: training, pace, begun, lambda: True)
+        return Checkpoints(self.state, "orchard", 0, lambda: training, pace, begun, is_open=lambda: True)
 
     def learn(self, checkpointer: Checkpoints) -> Learned:
         """Train as a new process would, with nothing but the checkpoints of earlier processes."""
@@ -188,6 +191,8 @@ def case_of(folder: Path, name: str) -> tuple[Case, int]:
         "dp-sgd with adam": {"privacy": DP_SGD, "train": {"learning_rate": 0.1, "optimizer": "adam"}},
     }
     case = Case(folder, federation_settings(**sections[name]))
+    # "whole batches" and "convex" have 4 epochs, and DP-SGD takes 1 / 0.25 steps. In "one step", the 50 examples that
+    # birch declares take 4 micro-batches of 16.
     steps = 4
     if name in ("momentum", "adam"):
         case.extra_code = (STATEFUL_TASK,)
@@ -476,7 +481,7 @@ def test_model_is_not_hashed_without_a_checkpoint():
         raise AssertionError("the model was hashed, which takes seconds if it is large")
 
     checkpointer = Checkpoints(
-        MemoryStore(lambda: 0.0), "orchard", 0, model_hashed, Pace(StepClock()), 0.0, lambda: True
+        MemoryStore(lambda: 0.0), "orchard", 0, model_hashed, Pace(StepClock()), started_at=0.0, is_open=lambda: True
     )
     assert checkpointer.with_identity(examples="3").latest() is None
 
@@ -583,6 +588,8 @@ def uploaded(federation: Federation) -> bool:
 
 
 def test_redelivery_resumes_paused_training():
+    # A step takes 6 s, and training pauses once 15 s of the 20 s limit have passed. It therefore pauses after steps 3
+    # and 6, and the third delivery only uploads the result.
     federation, learn = start_stepped_training(seconds=TIME_LIMIT * 0.3)
     with pytest.raises(TrainingPaused, match=r"round 0 of orchard: checkpoint saved after 18 s; the next invocation"):
         federation.deliver(TICKET)

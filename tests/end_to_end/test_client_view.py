@@ -54,7 +54,7 @@ def test_a_client_sees_the_round_and_only_its_own_answer():
     federation.sweep_client("alder")
     federation.sweep_client("birch")
     status = Watch(view_of(federation, "alder"), "orchard", None).poll().status
-    assert status.limited
+    assert status.limited  # a client's permissions hide the receipts and the other clients
     assert [(answer.client, answer.state) for answer in status.answers] == [("alder", "uploaded")]
     assert not status_of(federation.parent_bucket, "orchard", None).limited
 
@@ -99,6 +99,7 @@ def test_single_rejection_does_not_fail_the_client(caplog):
 
 def test_once_reports_a_rejected_final_update():
     federation = upload_invalid_updates(new_federation(), "alder", [1]).run()
+    # The client looks up its latest answer in its private state, where `upload_invalid_updates` stores nothing.
     federation.states["alder"].create(str(keys.Release("orchard", 1)), b"the site's copy of its rejected upload")
     assert poll_once(federation, "alder") == NOT_AVERAGED
 
@@ -114,6 +115,7 @@ def test_a_crash_cannot_lose_a_rejection_notice():
 
 @pytest.mark.parametrize("rounds", [2, 5], ids=["all-rounds-void", "ended-as-void"])
 def test_study_of_void_rounds_fails_for_the_client(rounds):
+    """Alder alone is below the quorum, so every round is void. Three void rounds in a row end a study early."""
     federation = new_federation(rounds=rounds)
     federation.offline |= set(federation.settings.roster) - {"alder"}
     assert poll_once(federation.run(), "alder") == FAILURE

@@ -45,6 +45,7 @@ def header(data: bytes) -> None:
 
 
 def _declared_data_size(data: bytes) -> int:
+    """Return the number of tensor bytes that a header declares, up to a limit; 0 if the header is malformed."""
     with suppress(ValueError, RecursionError, AttributeError, KeyError, IndexError, TypeError):
         entries = json.loads(data)
         offsets = [entry["data_offsets"] for name, entry in entries.items() if name != layout.METADATA]
@@ -90,6 +91,7 @@ def settings(data: bytes) -> None:
 
 
 def _from_gcs(payload: object) -> list:
+    """Split one JSON payload into the HTTP headers and the body that `from_gcs` takes."""
     fields = payload if isinstance(payload, dict) else {}
     headers = fields.get("headers")
     return from_gcs(headers if isinstance(headers, dict) else {}, fields.get("body"))

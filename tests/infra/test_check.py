@@ -62,6 +62,7 @@ def check(root: Path, files: dict[str, str], **environment: str) -> subprocess.C
 @pytest.mark.parametrize(
     ("files", "status", "listed"),
     [
+        # TEST expects n = 1, so it would fail if this file were used.
         ({"a/terraform.tfvars": "n = 2\n"}, 0, "passed: a: valid, 1 tests"),
         ({"a/tests/a.tftest.hcl": TEST.replace("== 1", "== 2")}, 1, "FAILED:\n  a\n"),
         ({"a/tests/a.tftest.hcl": ""}, 1, "FAILED:\n  a\n"),

@@ -1,4 +1,8 @@
-"""A local run compares a table model with gradient boosting, and marks the figures that have no privacy noise."""
+"""A local run compares a table model with gradient boosting, and marks the figures that have no privacy noise.
+
+"alone" is the study's model trained on one site's rows, and "alone_boosting" is boosting on those rows. "best_alone" is
+the better of the two. "pooled_boosting" is trained on the rows of all sites.
+"""
 
 import io
 import json
@@ -73,7 +77,7 @@ def test_exact_figures_are_printed_but_not_exported(crossed):
     assert metric("r2", mean) in str(result.answer)
     assert "not covered by ε" in str(result.answer)
     printed = results_in_words(run, summary)
-    assert "703 rows (exact, not covered by ε)" in printed
+    assert "703 rows (exact, not covered by ε)" in printed  # 401 + 302
     assert "not known" not in printed
     assert "quality is not known" in docx.Document(io.BytesIO(write_document(result, "t"))).paragraphs[1].text
     assert fedbucket.load(run.model).results["evaluation"] == stored_summary["evaluation"]

@@ -97,6 +97,8 @@ def test_forged_outcome_is_detected(change: Callable[[Outcome], dict[str, Any]],
     ],
 )
 def test_false_blame_is_detected(change: Callable[[Outcome], dict[str, Any]]) -> None:
+    # The honest outcome is void because of birch's shares, and records birch's disputes with the three cheated clients.
+    # It is *forgiven*: it does not count towards ending the run.
     verdict = verify_forgery(answered("alder", "cedar", "elm"), change)
     assert verdict.verdict == "bad"
     assert "differs from the outcome recomputed from the answers that it lists" in verdict.detail

@@ -68,7 +68,7 @@ def shrink(failed: Outcome) -> Outcome:
         smaller = _find_smaller_failure(best, parts)
         if smaller is not None:
             best = smaller
-            parts = max(2, parts - 1)
+            parts = max(2, parts - 1)  # one part is gone, so this keeps the size of the others
         elif parts == size:
             break  # not even a single departure can be removed
         else:

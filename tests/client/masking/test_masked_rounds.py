@@ -2,6 +2,9 @@
 
 Once the cohort is frozen, the parent asks each client to reveal the secret shares that remove the masks from the sum.
 The request holds one row per member of the cohort: the shares that this member sealed (encrypted) for the client.
+
+`start_unmasking` returns a federation at that point of round 0, with five clients and a quorum of four. `train` and
+`unmask` return the key that the client uploaded, or None if it uploaded nothing.
 """
 
 import json
@@ -106,6 +109,7 @@ def test_ledger_blocks_a_second_cohort_if_the_note_is_lost() -> None:
 
 
 def forge_first_digest(members):
+    """Change the digest of the first update, which is that of alder, the client that gets the request."""
     first, *others = members
     forged = first.model_copy(update={"body_sha256": "0" * 64})
     return (forged, *others)
@@ -188,7 +192,7 @@ def test_dispute_voids_one_round_and_excludes_a_client() -> None:
     decision = outcome(federation)
     assert decision.void
     assert decision.disputes == (("birch", "alder"), ("birch", "cedar"), ("birch", "elm"))
-    assert decision.forgiven is True
+    assert decision.forgiven is True  # this void round does not count towards ending the run
     federation.run()
     assert [federation.summary(round_).averaged for round_ in range(3)] == [
         (),
@@ -238,6 +242,7 @@ def test_a_forged_row_is_refused() -> None:
     replace_object(federation, keys.UnmaskRequest("orchard", "alder", 0), forged.to_bytes())
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     key = str(keys.UnmaskAnswer("orchard", "alder", 0))
+    # Alder still answers, with None for the row that it could not decrypt.
     assert UnmaskAnswer.from_bytes(federation.parent_bucket.read(key), key).shares["birch"] is None
 
 
@@ -247,7 +252,7 @@ def test_size_limit_allows_the_shares_of_many_clients() -> None:
     federation = MaskedFederation(masked_settings(many, quorum=39, rounds=1)).start()
     uploaded = client_rounds.train(federation.client(many[0]), "orchard", 0)
     parent_rounds.record(federation.parent, uploaded)
-    assert federation.receipt(many[0], 0).detail is None
+    assert federation.receipt(many[0], 0).detail is None  # a rejected update would have its reason here
 
 
 def test_first_of_two_racing_outcomes_wins() -> None:
@@ -260,7 +265,7 @@ def test_first_of_two_racing_outcomes_wins() -> None:
         if call.startswith("create orchard/rounds/000000/outcome") and "elm" not in answering():
             client_rounds.unmask(federation.client("elm"), "orchard", 0)
             parent_rounds.aggregate(federation.parent, "orchard", 0, "the other")
-        return 0
+        return 0  # WatchedStore passes this number to `after`, which ignores it
 
     def answering() -> list[str]:
         return [client for client in FIVE_CLIENTS if federation.folder(f"updates/{client}/000000.unmask")]

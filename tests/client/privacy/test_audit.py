@@ -25,7 +25,10 @@ def claimed_epsilon(multiplier, releases=1):
 
 
 def released(update, process, normals):
-    """Return TRIALS releases of `update` by an Ornstein-Uhlenbeck `process`, without undoing its contraction."""
+    """Return TRIALS releases of `update` by an Ornstein-Uhlenbeck `process`.
+
+    The process shrinks its input by the factor `contraction`. `release` only adds noise, so the factor is applied here.
+    """
     return process.contraction * release(np.full(TRIALS, update), process.debiased_sd, normals)
 
 
@@ -108,6 +111,7 @@ def test_false_alarms_stay_within_the_confidence_level():
     false_alarms = 0
     for _ in range(200):
         scores_in, scores_out = generator.standard_normal((2, 400))
+        # The canary adds 1 to scores whose noise has the standard deviation 1, so the noise multiplier is 1.
         if audited_epsilon(scores_in + 1.0, scores_out, DELTA, confidence=0.8).epsilon > claimed_epsilon(1.0):
             false_alarms += 1
     assert false_alarms < 0.2 * 200

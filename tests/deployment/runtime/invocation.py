@@ -19,7 +19,7 @@ from fedbucket.protocol.triggers.events import ObjectCreated
 PAUSED = 75  # the exit status that asks for another invocation
 
 if __name__ == "__main__":
-    # Warm up first: on a busy machine, loading torch and its optimizers can take more than the five-second limit.
+    # Warm up first: on a busy machine, loading torch and its optimizers can take more than the test's 5 s limit.
     torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1).step()
     toml = Path(sys.argv[1])
     with tempfile.TemporaryDirectory() as data:

@@ -29,6 +29,7 @@ def calls_of(tool: str) -> list[Command]:
 
 
 def list_invalid(calls: list[Command], errors: list[str]) -> list[str]:
+    """Describe the invalid calls. `errors` has the tool's message for each call, or "" if it accepted the call."""
     problems = []
     for call, error in zip(calls, errors, strict=True):
         if not error or PLACEHOLDER_ERROR in error:
@@ -42,15 +43,15 @@ def list_invalid(calls: list[Command], errors: list[str]) -> list[str]:
 def test_gcloud_commands_are_valid(tmp_path: Path) -> None:
     calls = calls_of("gcloud")
     # gcloud's linter returns only one result for identical commands.
-    distinct = {shlex.join(call.words): number for number, call in enumerate(calls)}
+    index_by_text = {shlex.join(call.words): number for number, call in enumerate(calls)}
     file = tmp_path / "commands.json"
-    lint_requests = [{"command_string": text, "id": str(number)} for text, number in distinct.items()]
+    lint_requests = [{"command_string": text, "id": str(number)} for text, number in index_by_text.items()]
     file.write_text(json.dumps(lint_requests))
     command = ["gcloud", "meta", "lint-gcloud-commands", f"--commands-file={file}"]
     environment = os.environ | {"CLOUDSDK_CONFIG": str(tmp_path), "CLOUDSDK_CORE_DISABLE_USAGE_REPORTING": "1"}
     process = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     errors = [answer["error_message"] or "" for answer in json.loads(process.stdout)]
-    assert list_invalid([calls[number] for number in distinct.values()], errors) == []
+    assert list_invalid([calls[number] for number in index_by_text.values()], errors) == []
 
 
 @pytest.mark.skipif(not (TOOLS / "az").exists(), reason="the Azure CLI is not installed: make typed")

@@ -42,7 +42,7 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
     export = cli("export", run, "--to", "onnx", "--client", client)
     session = onnxruntime.InferenceSession(export.stdout.strip())
     feed = {"age": np.array(AGES), "dose": np.array(DOSES), "ward": np.array(WARDS, object)}
-    probabilities = session.run(None, feed | {"seen": np.array(DAYS, object)})[-1]
+    _labels, probabilities = session.run(None, feed | {"seen": np.array(DAYS, object)})
 
     np.testing.assert_allclose(probabilities, outputs(run_predict(run, table, "--client", client)), rtol=0, atol=1e-7)
     for description in (export.stderr, session.get_modelmeta().custom_metadata_map["inputs"]):
@@ -64,6 +64,7 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
 
 @pytest.mark.lengthy
 def test_a_declaration_that_version_1_ignores_is_reported(trained, awkward, tmp_path):
+    """`trained()` is the run folder of a study with `version = 1`, and `awkward` is a table to predict for."""
     client = tmp_path / "site.toml"
     client.write_text((trained().parents[1] / "study/clients/a.toml").read_text() + DECLARED)
     assert "is not applied" in cli("predict", trained(), awkward, "--client", client).stderr
@@ -81,11 +82,12 @@ def test_the_graph_applies_the_declaration_of_the_studys_table(tmp_path, monkeyp
     (tmp_path / "births.csv").write_text("smoker,ventilated\n" + "ja,yes\nno,no\n" * 65)
     network.start_births(options="--set rounds=3", unit="none")
     network.approve("births")
-    network.step(7)
+    network.step(7)  # enough sweeps to finish the study
 
     export = "export client.toml --study births --to onnx --out model.onnx"
     network.run(f"{export} --client client.toml")
-    probabilities = onnxruntime.InferenceSession("model.onnx").run(None, {"smoker": np.array(["ja", "no"], object)})[-1]
+    session = onnxruntime.InferenceSession("model.onnx")
+    _labels, probabilities = session.run(None, {"smoker": np.array(["ja", "no"], object)})
     predicted = outputs(run_predict("client.toml", "births.csv", "--study", "births", "--client", "client.toml"))
     np.testing.assert_allclose(probabilities, predicted[:2], rtol=0, atol=1e-7)
     assert "is not applied" in network.run(export)  # without --client

@@ -33,6 +33,7 @@ def run(*arguments: str) -> Result:
     ("parent", "chaos"), [("gcp", None), pytest.param("azure", 5, marks=pytest.mark.slow)], ids=["gcp", "azure-chaos"]
 )
 def test_cross_cloud_model_equals_the_local_model(parent: Any, chaos: int | None, tmp_path: Path) -> None:
+    """`chaos` is a seed for delaying, repeating and reordering events. With None, each is delivered once."""
     out = tmp_path / "run"
     folder, summary = run_emulated(federation(tmp_path, rounds=2), parent, out, chaos=chaos)
     assert summary["same_model_as_embedded"] is True  # "embedded" is the local run of the same study
@@ -72,7 +73,7 @@ def test_masked_cross_cloud_model_equals_the_local_model(tmp_path: Path) -> None
 
 def test_a_run_of_another_kind_is_not_removed(tmp_path: Path) -> None:
     settings = federation(tmp_path, rounds=1)
-    (tmp_path / "run" / "buckets").mkdir(parents=True)
+    (tmp_path / "run" / "buckets").mkdir(parents=True)  # without the marker file that an emulated run leaves
     with pytest.raises(RunStopped, match="another folder with --out"):
         run_emulated(settings, "gcp", tmp_path / "run")
     assert (tmp_path / "run" / "buckets").exists()

@@ -1,4 +1,8 @@
-"""Large objects: slow links, Azure's add-only role, and S3's rules for Object Lock and multipart conflicts."""
+"""Large objects: slow links, Azure's add-only role, and S3's rules for Object Lock and multipart conflicts.
+
+*Put Blob* is Azure's upload in a single request, as opposed to an upload in blocks. A proxy's `rule` returns (status,
+error code) to refuse a request, or None to forward it.
+"""
 
 import base64
 import errno
@@ -118,6 +122,7 @@ def test_a_streamed_put_blob_is_sent_again_from_its_first_byte():
 @pytest.mark.usefixtures("streams_at_any_size")
 @pytest.mark.parametrize("denied", [False, True])
 def test_a_streamed_put_blob_never_replaces_a_blob(denied):
+    """Azure may answer 403 to an add-only role if the blob exists, so that too must raise AlreadyExists."""
     with bucket_behind_proxy("azure") as proxy:
         store = open_store(proxy.url)
         store.create("a", b"theirs")

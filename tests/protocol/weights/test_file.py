@@ -85,7 +85,7 @@ shapes = st.lists(st.lists(st.integers(0, 6), max_size=3).map(tuple), max_size=6
 
 @given(shapes, st.integers(1, 50))
 def test_stripes_hold_every_element_once_and_in_order(shapes: list[tuple[int, ...]], elements: int) -> None:
-    tensors = [Tensor(f"t{number}", "F32", shape, 0, 0) for number, shape in enumerate(shapes)]
+    tensors = [Tensor(f"t{number}", "F32", shape, begin=0, end=0) for number, shape in enumerate(shapes)]
     all_stripes = list(stripes(tensors, elements))
     pieces = [piece for stripe in all_stripes for piece in stripe]
     striped_elements = []
@@ -216,6 +216,7 @@ READS: dict[str, Callable[[WeightFile], object]] = {
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("replacement", [file_bytes(MIXED), file_bytes(dict.fromkeys(VALUES, "F64"))])
 def test_a_file_replaced_after_it_was_opened_is_not_read(read: str, replacement: bytes) -> None:
+    """Even a replacement with the same bytes has a new version."""
     store, file = open_bytes(file_bytes(MIXED))
     store.replace("w", replacement)
     with pytest.raises(VersionMismatch):

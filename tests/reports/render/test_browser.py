@@ -87,6 +87,7 @@ def serve_page(read_run: Callable[[], Recorded]) -> Iterator[str]:
 
 def test_live_page_updates_and_keeps_open_sections(show: Open) -> None:
     summary, rounds = private()
+    # The page first shows 20 rounds of a running study. Its next refresh gets the finished study.
     snapshots = [Recorded(summary | {"finished": None}, rounds[:20], {}), Recorded(summary, rounds, {})]
     with serve_page(lambda: snapshots.pop(0)) as address:
         page = show(address)

@@ -29,8 +29,8 @@ IDENTIFIERS = {
     "bsn": RANDOM.integers(10**8, 10**9, ROWS)[SHUFFLED_PERSONS],  # the Dutch citizen number, of nine digits
 }
 OTHER_COLUMNS = {
-    "visit_id": np.arange(ROWS),
-    "site_id": SHUFFLED_PERSONS % 6,
+    "visit_id": np.arange(ROWS),  # an identifier, but it never repeats
+    "site_id": SHUFFLED_PERSONS % 6,  # too few values to identify persons
     "age": np.sort(RANDOM.integers(18, 95, ROWS)),
     "born": RANDOM.integers(1930, 2005, ROWS),
     "grams": RANDOM.normal(3400, 500, ROWS).astype(int),
@@ -57,6 +57,7 @@ def test_only_identifiers_are_reported(tmp_path):
 
 @pytest.mark.parametrize(("person", "expected"), [("patient_id", {"family": 2}), ("family", {})])
 def test_repeats_within_a_protected_person_do_not_count(tmp_path, person, expected):
+    """With a person column, repeats count persons and not rows. A family has two patients, and a patient one family."""
     columns = {"patient_id": SORTED_PERSONS, "family": SORTED_PERSONS // 2, "visit_number": np.arange(ROWS) % 4 + 1}
     assert dict(find_repeats(write(tmp_path, columns), person)) == expected
 

@@ -1,4 +1,7 @@
-"""`extract` never writes, even if its account may. Both the statement check and the connection prevent it."""
+"""`extract` never writes, even if its account may. Both the statement check and the connection prevent it.
+
+The fixture `extract` runs the command, and `cells()` returns the column x of the file that it wrote.
+"""
 
 from contextlib import suppress
 from pathlib import Path
@@ -75,6 +78,7 @@ def test_anything_but_one_query_is_refused_before_it_is_sent(extract, any_databa
 def test_valid_queries_keep_working(extract, any_database):
     any_database.execute(TABLE)
     for text in QUERIES + QUERIES_BY_DIALECT[any_database.dialect]:
+        # The command asks for a read-only account if it cannot open a read-only transaction.
         assert "read-only" not in extract(any_database.url, text).stderr
         assert cells() == ["kept"], text
 
@@ -145,7 +149,7 @@ def test_quotes_are_read_as_the_session_reads_them(extract, mariadb, postgresql)
 )
 def test_a_refusal_names_what_it_found(backend, text, problem):
     with pytest.raises(FedbucketError, match=problem):
-        require_one_query(text, backend, {})
+        require_one_query(text, backend, quoting={})
 
 
 @pytest.mark.parametrize(
@@ -158,9 +162,9 @@ def test_a_refusal_names_what_it_found(backend, text, problem):
     ],
 )
 def test_other_dialects_allow_only_a_single_query(backend, text):
-    require_one_query(text, backend, {})
+    require_one_query(text, backend, quoting={})
     with pytest.raises(FedbucketError, match="second statement"):
-        require_one_query(f"{text}; DROP TABLE t", backend, {})
+        require_one_query(f"{text}; DROP TABLE t", backend, quoting={})
 
 
 @pytest.mark.lengthy

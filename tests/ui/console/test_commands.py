@@ -19,6 +19,7 @@ def test_client_run_serves_the_console_until_it_ends(folders, monkeypatch, capsy
     seen = {}
 
     def participate(*_):
+        """Replace the client's polling loop: visit the console while it is served, and return the exit status 0."""
         seen["link"] = re.search(r"http://\S+", capsys.readouterr().out)[0]
         with build_opener(ProxyHandler({}), HTTPCookieProcessor(CookieJar())).open(seen["link"]) as response:
             seen["page"] = response.read().decode()
@@ -35,7 +36,7 @@ def test_client_run_serves_the_console_until_it_ends(folders, monkeypatch, capsy
 def test_a_wrong_source_or_combination_is_refused(folders):
     assert "expected the URL of a shared bucket or a client.toml" in run("console", "nothing").output
     assert run("client", "run", folders.file("alder"), "--console", "--once").exit_code == 2
-    assert run("client", "run", folders.file("alder"), "--console-port", "8000").exit_code == 2
+    assert run("client", "run", folders.file("alder"), "--console-port", "8000").exit_code == 2  # needs --console
 
 
 def test_the_example_ends_its_parties_on_sigterm(monkeypatch):

@@ -20,7 +20,7 @@ from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 RATES = np.random.default_rng(0).uniform(0, 10, 600)
 LOANS = pd.DataFrame({"rate": RATES, "loan": np.where(RATES > 8, "bad", "good")})
-CASES = {"rate": np.array([2.0, 9.5])}
+CASES = {"rate": np.array([2.0, 9.5])}  # a good loan and a bad one
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_every_output_lists_the_classes_alphabetically(kind):
     model = study.run(baselines=False, quiet=True).model()
     assert model.outcome_class == "bad"
     assert model.classes == ("bad", "good")
-    assert model.averages == pytest.approx((0.2, 0.8), abs=0.08)
+    assert model.averages == pytest.approx((0.2, 0.8), abs=0.08)  # a fifth of the loans are bad
     probabilities = model.predict_proba(CASES)
     assert probabilities[:, 1] == pytest.approx([1, 0], abs=0.2)
     labels, exported = onnxruntime.InferenceSession(to_onnx(model)).run(None, CASES)

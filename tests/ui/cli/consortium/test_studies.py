@@ -89,6 +89,7 @@ def test_studies_shows_an_insufficient_budget(site):
     assert states(site.client) == {"study": "not started"}
     site.start()
     output = run("studies", site.client).output
+    # ε grows roughly as the square root of the rounds, so three of the four rounds would already cost more than 3.
     assert "covers only 2 of the 4" in output
     assert "ε = 0 of 3" in output
 
@@ -106,7 +107,7 @@ def test_status_works_with_client_permissions(site, monkeypatch):
         patch.setattr(os, "scandir", scandir)
         result = run("status", site.store.url, "--federation", "study", "--json")
     status = json.loads(result.stdout)
-    assert status["limited"] is True
+    assert status["limited"] is True  # it was read with a client's permissions
     assert [answer["client"] for answer in status["answers"]] == ["lyon"]
 
 

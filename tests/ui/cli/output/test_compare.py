@@ -54,7 +54,7 @@ def test_held_out_rows_replace_a_missing_test_set() -> None:
         (folder / "summary.json").write_text(json.dumps(summary | {"metrics": {}, "by_client": by_client}))
     runs = json.loads(command_output("compare", "one", "two", "--json"))["runs"]
     accuracies = [run["metrics"]["accuracy"] for run in runs.values()]
-    assert accuracies == pytest.approx([0.7, 0.8])
+    assert accuracies == pytest.approx([0.7, 0.8])  # the means over the sites a and b
     gain = runs["two"]["gains_over_the_first"]["accuracy"]
     assert gain["gain"] == pytest.approx(0.1)
     assert 0.05 < gain["low"] < 0.1 < gain["high"] < 0.15
@@ -70,9 +70,11 @@ def test_epsilon_is_shown_with_unit_and_delta() -> None:
     assert "no guarantee" in plain_row
     *_, epsilon, unit, delta = private_row.split("  ")
     assert epsilon == "3.25 spent"
+    # The unit and δ come from the spending that `write_run` records, and not from the settings in PRIVATE.
     assert unit == "one example, add-or-remove"
     assert delta == "1e-6"
     differing_privacy_settings = [line.split()[0] for line in lines if " privacy." in line]
+    # The plain run lacks the parameters of DP, so they all differ. These two come last in the alphabet.
     assert differing_privacy_settings[-2:] == ["privacy.time", "privacy.unit"]
     assert any("privacy.delta" in line for line in lines)
 
@@ -91,10 +93,11 @@ def test_the_page_has_a_curve_for_each_run_and_escapes_their_names() -> None:
     command_output("compare", "one", "<b>two", "--page", "both.html")
     page = Page(Path("both.html").read_text())
     assert not page.open  # no HTML tag is left unclosed
+    # The made-up learning curve of every run ends at 93.1 %.
     assert "accuracy by round. one 93.1 %, <b>two 93.1 %." in (page.figures[0]["aria-label"] or "").replace("\xa0", " ")
 
 
 def test_compare_needs_two_existing_runs() -> None:
     write_run("one")
-    assert "found one" in command_output("compare", "one", "two", status=1)
+    assert "found one" in command_output("compare", "one", "two", status=1)  # "one" is the name of the existing run
     assert "name two runs or more" in command_output("compare", "one", "one", status=2)
