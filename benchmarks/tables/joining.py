@@ -69,6 +69,7 @@ def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[s
     files = sorted(folder.glob("site-*.csv"))
     target = read_last_column(folder / "test.csv")
     with TemporaryDirectory() as scratch:
+        # `person=""` turns off the detection of a person column, so that ε protects one row.
         _, proposal = federation_from(Path(scratch, "study"), files, target, person="", epsilon=epsilon)
         settings = read_federation(Path(scratch, "study/federation.toml"))
 
@@ -96,7 +97,8 @@ def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
     personalized_models = []
     local_outputs = []
     for model, rows, test in zip(federated_runs[0], sites, tests, strict=True):
-        local_models = fit_own_models(table, rows, persons=np.arange(len(rows)), is_final=True)  # one row per person
+        # Each row counts as one person. `is_final` fits as thoroughly as for a model that will be saved.
+        local_models = fit_own_models(table, rows, persons=np.arange(len(rows)), is_final=True)
         _, personalized = personalize_additive(model, local_models)
         personalized_models.append(personalized)
         local_outputs += predict_rival(table, [rows], [test])

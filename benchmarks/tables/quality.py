@@ -153,7 +153,8 @@ def _predict_pooled(table: Table, sites: list[Columns], test: Columns) -> dict[s
 
 
 def _read_all_rows(file: Path, table: Table) -> Columns:
-    return join_columns(list(read_split(file, table)))
+    training, held_out = read_split(file, table)
+    return join_columns([training, held_out])
 
 
 @click.command()

@@ -140,7 +140,7 @@ def main(rows: int, study: bool, step: str | None) -> None:
         click.echo(json.dumps([cpu_seconds() - start, _peak_megabytes()]))
         return
 
-    steps = ["read_csv", "new", "check", "client"]
+    steps = ["read_csv", "new", "check", "client"]  # "new" writes the folder `study`, which later steps read
     if study:
         steps += ["scikit-learn", "study"]
     small = measure_steps(rows // 10, steps)

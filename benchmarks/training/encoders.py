@@ -51,10 +51,11 @@ NOISES = {
 
 def embedding_table(width: int, classes: int) -> Table:
     """Return a schema whose column "x" holds embeddings, and "y" their classes."""
+    # No encoder is loaded, so its name, size, pooling and digests are placeholders.
     encoder = {"column": "x", "reads": "text", "name": "none", "width": width, "size": 8, "pooling": "mean"}
     content = {"version": 2, "method": 2, "task": "classification", "target": "y", "model": "encoder"}
     columns = {"y": {"kind": "category", "levels": [str(label) for label in range(classes)]}}
-    digests = dict.fromkeys(ENCODER_FILES["text"], "0" * 64)  # placeholders, because no encoder is loaded
+    digests = dict.fromkeys(ENCODER_FILES["text"], "0" * 64)
     return validate(Table, content | {"encoder": encoder | {"sha256": digests}, "columns": columns}, "the benchmark")
 
 
@@ -108,7 +109,7 @@ def embed_data(folder: Path) -> list[Path]:
 def _embed(reads: Literal["image", "text"], cells: list[str], side: int | None = None) -> NDArray[np.float32]:
     """Embed texts or image files with the default encoder. `side` is the images' typical longer side, in pixels."""
     encoder = pin_encoder(DEFAULT_ENCODERS[reads], reads, "x", side)
-    return Embedder(encoder, folder=None, cache=EmbeddingCache(), label="benchmark").embed(cells, Path())
+    return Embedder(encoder, folder=None, cache=EmbeddingCache(), label="benchmark").embed(cells, base=Path())
 
 
 @click.command()

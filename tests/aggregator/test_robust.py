@@ -36,7 +36,7 @@ def rows(*values: Sequence[float]) -> list[Arrays]:
 def test_median_of_an_odd_count():
     model = apply_rule(median_of(files_of(rows([3, 1, -5, 0], [1, 1, 7, 0], [2, 1e30, 6, -1]))))
     assert model["w"].tolist() == [2, 1, 6, 0]
-    assert model["steps"] == 3
+    assert model["steps"] == 3  # no update has this integer counter, so it keeps its value from MODEL
 
 
 def test_median_of_an_even_count():
@@ -45,36 +45,36 @@ def test_median_of_an_even_count():
 
 
 def test_trimmed_mean_trims_both_ends():
-    members = rows([1, 0, -1e30, 1], [2, 0, 1, 1], [3, 0, 2, 1], [6, 0, 3, 1], [1e30, 0, 1e30, 1])
-    mean_of_middle_three = apply_rule(trimmed_mean_of(files_of(members), 1))
+    updates = rows([1, 0, -1e30, 1], [2, 0, 1, 1], [3, 0, 2, 1], [6, 0, 3, 1], [1e30, 0, 1e30, 1])
+    mean_of_middle_three = apply_rule(trimmed_mean_of(files_of(updates), 1))
     assert mean_of_middle_three["w"].tolist() == [pytest.approx(11 / 3), 0, 2, 1]
-    middle_only = apply_rule(trimmed_mean_of(files_of(members), 2))
+    middle_only = apply_rule(trimmed_mean_of(files_of(updates), 2))
     assert middle_only["w"].tolist() == [3, 0, 2, 1]
 
 
-def random_members(count: int, dtype: Any = np.float32) -> list[Arrays]:
+def random_updates(count: int, dtype: Any = np.float32) -> list[Arrays]:
     """Return `count` updates with many tied values, including negative zeros."""
     generator = np.random.default_rng(count)
-    members = []
+    updates = []
     for _ in range(count):
         weights = generator.integers(-3, 4, size=5_003) * -0.1  # the negative factor turns 0 into -0.0
-        members.append({"w": weights.astype(dtype)})
-    return members
+        updates.append({"w": weights.astype(dtype)})
+    return updates
 
 
-def sorted_values(members: Sequence[Arrays]) -> NDArray[np.float64]:
-    return np.sort(np.stack([arrays["w"].astype(np.float64) for arrays in members]), axis=0)
+def sorted_values(updates: Sequence[Arrays]) -> NDArray[np.float64]:
+    return np.sort(np.stack([arrays["w"].astype(np.float64) for arrays in updates]), axis=0)
 
 
-def reference_median(members: Sequence[Arrays]) -> NDArray[np.float64]:
-    return np.median(sorted_values(members), axis=0) + 0.0  # adding 0.0 turns -0.0 into 0.0
+def reference_median(updates: Sequence[Arrays]) -> NDArray[np.float64]:
+    return np.median(sorted_values(updates), axis=0) + 0.0  # adding 0.0 turns -0.0 into 0.0
 
 
-def reference_trimmed_mean(members: Sequence[Arrays], byzantine: int) -> NDArray[np.float64]:
-    total = np.zeros(members[0]["w"].size)
-    for row in sorted_values(members)[byzantine : len(members) - byzantine]:
+def reference_trimmed_mean(updates: Sequence[Arrays], byzantine: int) -> NDArray[np.float64]:
+    total = np.zeros(updates[0]["w"].size)
+    for row in sorted_values(updates)[byzantine : len(updates) - byzantine]:
         total = total + row
-    return total / (len(members) - 2 * byzantine)
+    return total / (len(updates) - 2 * byzantine)
 
 
 @pytest.mark.lengthy
@@ -86,22 +86,23 @@ def reference_trimmed_mean(members: Sequence[Arrays], byzantine: int) -> NDArray
 def test_robust_rules_match_numpy_for_any_partition(
     monkeypatch: pytest.MonkeyPatch, count: int, gathered: int, block: int, workers: int
 ):
+    """Of the values in `count` updates, `gathered` are held in memory at a time, and `block` are sorted at a time."""
     monkeypatch.setattr(robust_module, "MAX_GATHERED_VALUES", gathered)
     monkeypatch.setattr(robust_module, "_BLOCK", block)
-    members = random_members(count)
+    updates = random_updates(count)
     model = {"w": np.ones(5_003, np.float32)}
-    expected = reference_median(members).astype(np.float32)
-    median = apply_rule(median_of(files_of(members)), model, workers)
+    expected = reference_median(updates).astype(np.float32)
+    median = apply_rule(median_of(files_of(updates)), model, workers)
     assert median["w"].tobytes() == expected.tobytes()
     trim = (count - 1) // 2  # the most that can be trimmed from each end
-    expected = reference_trimmed_mean(members, trim).astype(np.float32)
-    trimmed_mean = apply_rule(trimmed_mean_of(files_of(members), trim), model, workers)
+    expected = reference_trimmed_mean(updates, trim).astype(np.float32)
+    trimmed_mean = apply_rule(trimmed_mean_of(files_of(updates), trim), model, workers)
     assert trimmed_mean["w"].tobytes() == expected.tobytes()
 
 
 def test_negative_zero_is_normalized():
-    for members in ([0.0, -0.0], [-0.0, 0.0], [-0.0, -0.0], [-0.0]):
-        files = files_of([{"w": np.array([value], np.float32)} for value in members])
+    for updates in ([0.0, -0.0], [-0.0, 0.0], [-0.0, -0.0], [-0.0]):
+        files = files_of([{"w": np.array([value], np.float32)} for value in updates])
         model = {"w": np.ones(1, np.float32)}
         for rule in (median_of(files), trimmed_mean_of(files, 0)):
             assert apply_rule(rule, model)["w"].tobytes() == np.float32(0.0).tobytes()
@@ -109,60 +110,60 @@ def test_negative_zero_is_normalized():
 
 def test_mixed_dtypes_are_compared_by_value():
     dtypes = [np.float64, np.float32, np.float16]
-    members = []
+    updates = []
     for number, dtype in enumerate(dtypes):
         tiny = 2.0**-30 * number  # float16 rounds this to 0
-        members.append({"w": np.array([0.1, tiny, number, -0.1], dtype)})
+        updates.append({"w": np.array([0.1, tiny, number, -0.1], dtype)})
     model = {"w": np.zeros(4)}
-    assert np.array_equal(apply_rule(median_of(files_of(members)), model)["w"], reference_median(members))
+    assert np.array_equal(apply_rule(median_of(files_of(updates)), model)["w"], reference_median(updates))
     assert np.array_equal(
-        apply_rule(trimmed_mean_of(files_of(members), 1), model)["w"], reference_trimmed_mean(members, 1)
+        apply_rule(trimmed_mean_of(files_of(updates), 1), model)["w"], reference_trimmed_mean(updates, 1)
     )
 
 
 def test_the_median_of_the_largest_numbers_is_finite():
     largest = np.finfo(np.float64).max
-    members = [{"w": np.array([largest, -largest, largest, 0.0])} for _ in range(4)]
+    updates = [{"w": np.array([largest, -largest, largest, 0.0])} for _ in range(4)]
     model = {"w": np.zeros(4)}
-    assert np.array_equal(apply_rule(median_of(files_of(members)), model)["w"], members[0]["w"])
+    assert np.array_equal(apply_rule(median_of(files_of(updates)), model)["w"], updates[0]["w"])
 
 
 # Multi-Krum.
 
 
 def krum_selection(
-    members: Sequence[Arrays], byzantine: int, select: int, model: Arrays = MODEL, workers: int = 1
+    updates: Sequence[Arrays], byzantine: int, select: int, model: Arrays = MODEL, workers: int = 1
 ) -> list[int]:
-    differences = (arrays["w"].astype(np.float64) - model["w"] for arrays in members)
+    differences = (arrays["w"].astype(np.float64) - model["w"] for arrays in updates)
     norms = [float(np.linalg.norm(difference)) for difference in differences]
-    return select_nearest(store_and_open(file_of(model, {})), files_of(members), norms, byzantine, select, workers)
+    return select_nearest(store_and_open(file_of(model, {})), files_of(updates), norms, byzantine, select, workers)
 
 
 def test_krum_by_hand():
     # The n = 5 updates lie on a line, at 0, 1, 3, 4 and 10. With f = 1 Byzantine update, an update's score is the sum
     # of its squared distances to its n − f − 2 = 2 nearest neighbours:
     # 1 + 9 = 10, 1 + 4 = 5, 1 + 4 = 5, 1 + 9 = 10, 36 + 49 = 85.
-    members = rows(*([place, 0, 0, 0] for place in (0, 1, 3, 4, 10)))
-    assert krum_selection(members, byzantine=1, select=1) == [1], "a tie goes to the earlier update"
-    assert krum_selection(members, byzantine=1, select=2) == [1, 2]
-    assert krum_selection(members, byzantine=1, select=3) == [0, 1, 2]
-    assert krum_selection(members, byzantine=1, select=4) == [0, 1, 2, 3]
+    updates = rows(*([place, 0, 0, 0] for place in (0, 1, 3, 4, 10)))
+    assert krum_selection(updates, byzantine=1, select=1) == [1], "a tie goes to the earlier update"
+    assert krum_selection(updates, byzantine=1, select=2) == [1, 2]
+    assert krum_selection(updates, byzantine=1, select=3) == [0, 1, 2]
+    assert krum_selection(updates, byzantine=1, select=4) == [0, 1, 2, 3]
 
 
-def exact_scores(members: Sequence[Arrays], byzantine: int) -> list[Fraction]:
+def exact_scores(updates: Sequence[Arrays], byzantine: int) -> list[Fraction]:
     """Return each update's Krum score in exact arithmetic, without the rounding that `select_nearest` applies."""
 
     def squared_distance(first, second):
         return sum((a - b) ** 2 for a, b in zip(first, second, strict=True))
 
     vectors = []
-    for arrays in members:
+    for arrays in updates:
         vectors.append([Fraction(float(value)) for value in arrays["w"]])
     scores = []
     for vector in vectors:
         distances = sorted(squared_distance(vector, other) for other in vectors)
         to_others = distances[1:]  # the smallest distance is that of the update to itself
-        neighbour_count = len(members) - byzantine - 2
+        neighbour_count = len(updates) - byzantine - 2
         scores.append(sum(to_others[:neighbour_count], Fraction(0)))
     return scores
 
@@ -181,10 +182,10 @@ def updates_near(centre: float, count: int, seed: int, size: int = 50) -> list[A
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("centre", [0.0, 1000.0])
 def test_krum_selects_the_lowest_exact_scores(seed: int, centre: float):
-    members = updates_near(centre, 11, seed)
-    scores = exact_scores(members, byzantine=3)
+    updates = updates_near(centre, 11, seed)
+    scores = exact_scores(updates, byzantine=3)
     expected = indices_of_lowest(scores, 5)
-    assert krum_selection(members, byzantine=3, select=5, model={"w": np.full(50, centre, np.float32)}) == expected
+    assert krum_selection(updates, byzantine=3, select=5, model={"w": np.full(50, centre, np.float32)}) == expected
 
 
 def inflate_all_elements(honest):
@@ -208,11 +209,11 @@ ATTACKS = {
 
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_krum_excludes_outliers_of_any_size(attack: str):
-    members = updates_near(1.0, 10, seed=1)
+    updates = updates_near(1.0, 10, seed=1)
     for attacker in (2, 7):
-        members[attacker] = {"w": ATTACKS[attack](members[attacker]["w"])}
-    members[5] = {"w": members[5]["w"] + 5}  # a moderate outlier, in addition to the two large outliers
-    selection = krum_selection(members, byzantine=3, select=7, model={"w": np.zeros(50, np.float32)})
+        updates[attacker] = {"w": ATTACKS[attack](updates[attacker]["w"])}
+    updates[5] = {"w": updates[5]["w"] + 5}  # a moderate outlier, in addition to the two large outliers
+    selection = krum_selection(updates, byzantine=3, select=7, model={"w": np.zeros(50, np.float32)})
     assert selection == [0, 1, 3, 4, 6, 8, 9]
 
 
@@ -220,21 +221,21 @@ def test_krum_excludes_outliers_of_any_size(attack: str):
 @pytest.mark.parametrize("outlier", [5e3, 5e5, 5e31])
 def test_large_honest_update_does_not_hide_an_outlier(outlier: float):
     """An honest update can have a large norm, because a client with few rows adds much noise."""
-    members = updates_near(0.0, 6, seed=1, size=2000)
-    members[4] = {"w": members[4]["w"] * 20}  # honest, but noisy
-    members[5]["w"][0] = outlier
+    updates = updates_near(0.0, 6, seed=1, size=2000)
+    updates[4] = {"w": updates[4]["w"] * 20}  # honest, but noisy
+    updates[5]["w"][0] = outlier
     model = {"w": np.zeros(2000, np.float32)}
-    scores = exact_scores(members, byzantine=1)
+    scores = exact_scores(updates, byzantine=1)
     assert scores.index(max(scores)) == 5
-    assert krum_selection(members, byzantine=1, select=5, model=model) == [0, 1, 2, 3, 4]
+    assert krum_selection(updates, byzantine=1, select=5, model=model) == [0, 1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1e-6, 1.0, 1e30])
 def test_krum_is_scale_invariant(scale: float):
-    members = [{"w": (arrays["w"] * scale).astype(np.float32)} for arrays in updates_near(0.0, 9, seed=5)]
-    scores = exact_scores(members, byzantine=2)
+    updates = [{"w": (arrays["w"] * scale).astype(np.float32)} for arrays in updates_near(0.0, 9, seed=5)]
+    scores = exact_scores(updates, byzantine=2)
     expected = indices_of_lowest(scores, 4)
-    assert krum_selection(members, byzantine=2, select=4, model={"w": np.zeros(50, np.float32)}) == expected
+    assert krum_selection(updates, byzantine=2, select=4, model={"w": np.zeros(50, np.float32)}) == expected
 
 
 def test_krum_breaks_ties_in_order():
@@ -248,13 +249,13 @@ def test_inner_products_are_exact_for_any_partition(
 ):
     monkeypatch.setattr(robust_module, "MAX_GATHERED_VALUES", gathered)
     monkeypatch.setattr(krum_module, "_BLOCK", block)
-    members = updates_near(3.0, 11, seed=2, size=333)
+    updates = updates_near(3.0, 11, seed=2, size=333)
     model = {"w": np.zeros(333, np.float32)}
     # Multi-Krum scales each difference from the model and rounds it to an integer, so that its sums are exact.
     scale = 2.0**12
-    scaled = np.stack([arrays["w"].astype(np.float64) * scale for arrays in members])
+    scaled = np.stack([arrays["w"].astype(np.float64) * scale for arrays in updates])
     differences = np.rint(scaled).astype(object)
-    files = files_of(members)
+    files = files_of(updates)
     products = krum_module._compute_gram_matrix(store_and_open(file_of(model, {})), files, scale, workers)
     assert np.array_equal(products, differences @ differences.T)
 

@@ -25,6 +25,7 @@ from tests.support.stores.watched import CountingStore
 TICKET = str(keys.Ticket("orchard", 0))
 SETTINGS = str(keys.Settings("orchard"))
 MODEL = str(keys.Model("orchard", 0))
+# FIRST holds the weights of the federation's initial model.
 SHAPES = {name: array.shape for name, array in FIRST.items()}
 METADATA = {"federation": "orchard", "round": "0"}
 
@@ -124,6 +125,7 @@ def test_any_model_is_trained_on_or_refused(by_ticket: bool):
             assert refuses_ticket(federation), "the ticket names another digest"
             assert federation.uploads() == {}
         else:
+            # A sweep does not check the ticket's digest, so the client may train on another well-formed model.
             try:
                 with np.errstate(all="ignore"):  # a model of NaN makes updates of NaN, which the parent rejects
                     client_rounds.sweep(federation.client("alder"))

@@ -48,14 +48,15 @@ COUNTING = {
     "counts-without-outcome": (("--counts",), 0),
 }
 KILLED_IN_ROUND = {name: killed for name, (_, killed) in (MODELS | COUNTING).items()}
-# The groups of studies that STUDIES assigns to the recorded commits. A name with "-exact" means a study without DP.
-FORMAT_3 = ("additive", "glm", "glm-exact", "survival", "survival-exact", "statistics", "consortium")
-FORMAT_4 = ("trees-exact", "encoder", "validation", "validation-exact", "statistics-exact", "counts")
+# Each group of studies is named after the version that first recorded it. "-exact" means a study without DP.
+EARLY_0_2 = ("additive", "glm", "glm-exact", "survival", "survival-exact", "statistics", "consortium")
+RELEASE_0_2 = ("trees-exact", "encoder", "validation", "validation-exact", "statistics-exact", "counts")
 # "additive" is recorded again for its secret hold-out, whose key differs between a local run and a consortium.
-FORMAT_5 = ("additive", "glm-linear", "counts-without-outcome", "named-table")
+RELEASE_0_3 = ("additive", "glm-linear", "counts-without-outcome", "named-table")
 # "glm" is recorded again for its site effects, and "consortium" for the declarations that an approval covers.
-FORMAT_6 = ("pairs", "glm", "glm-per-site-exact", "consortium")
-STUDIES = {"d0f592f": FORMAT_3, "92789b4a": FORMAT_3 + FORMAT_4, "a625a72c": FORMAT_5, "26c7432b": FORMAT_6}
+RELEASE_0_4 = ("pairs", "glm", "glm-per-site-exact", "consortium")
+# The studies that are recorded with each commit.
+STUDIES = {"d0f592f": EARLY_0_2, "92789b4a": EARLY_0_2 + RELEASE_0_2, "a625a72c": RELEASE_0_3, "26c7432b": RELEASE_0_4}
 CONSORTIUMS = ("consortium", "named-table")
 SCORE = 'link = "logit"\nintercept = -2.6\n[coefficients]\ndose = 0.11\nroute = { oral = -0.8, injected = 0 }\n'
 NOTES = {"ill": "bleeding collapse acute fever", "well": "calm stable routine fine"}
@@ -111,7 +112,7 @@ def add_notes():
 def write_draft(name):
     """Write the sites' tables, and create the named study's settings with `fedbucket new`."""
     write_tables()
-    options, _ = MODELS.get(name, MODELS["additive"])
+    options, _ = MODELS.get(name, MODELS["additive"])  # statistics, counts and consortiums start from that draft
     if name == "pairs":  # drop the column `days`: a third input would triple the number of pairs to screen
         for site in SITES:
             replace_in(Path(f"{site}.csv"), r",(?P<days>\w+),(?P<outcome>\w+)$", r",\g<outcome>")
@@ -225,6 +226,7 @@ def read_state(name):
 
 def read_results(name):
     """Return the figures of a finished study: its statistics, or its predictions and estimates."""
+    # For a finished study, `finish` prints the stored results again.
     if name in COUNTING:
         return {key: value for key, value in finish(name).items() if key in ("baseline", "columns", "error", "counts")}
     if name.startswith("validation"):

@@ -123,6 +123,7 @@ def test_a_renamed_field_has_both_names():
 
 def test_a_pickle_keeps_a_field_that_was_renamed():
     stage = Stage("Included", "90", (("no outcome", "10"),))
+    # The field `exclusions` was released under the name `leaving`.
     released_pickle = pickle.dumps(stage, protocol=0).replace(b"exclusions", b"leaving")  # protocol 0 is plain text
     assert pickle.loads(released_pickle) == stage  # noqa: S301
 
@@ -146,6 +147,7 @@ def test_a_released_path_gives_the_current_objects():
 
 
 def test_a_submodule_follows_its_own_alias():
+    # `exchange.consortium` has moved to `protocol.consortium.records`, and not to the package `protocol.consortium`.
     from fedbucket.exchange import consortium
 
     assert consortium is records

@@ -1,6 +1,9 @@
 """A party whose version is too old for a study is asked to upgrade, can decline, and serves its other studies.
 
 In the consortium "grove", alder reaches the parent's bucket directly, and birch only through its cloud function.
+
+`publish_newer_study` adds the study "later", which this version cannot read. Its [table] section has the given values,
+or by default an unknown setting. Unless told otherwise, it states that it needs version 9.1.0.
 """
 
 import json
@@ -151,6 +154,7 @@ def test_overview_shows_how_a_newer_study_ended(tmp_path, reason, state):
     study = {"federation": NEWER_STUDY, "settings_sha256": digest}
     opening = Opening(federation=NEWER_STUDY, outcome="started", ready={}, declined={}, silent=())
     grove.bucket.create(str(keys.Opening(NEWER_STUDY)), opening.to_bytes())
+    # "rounds" means that all rounds were completed. "unknown" stands for a reason that only a newer version knows.
     finished = {**study, "round": 3, "model": "model", "sha256": digest, "reason": reason}
     grove.bucket.create(str(keys.Finished(NEWER_STUDY)), json.dumps(finished).encode())
     assert read_json("studies", grove.file("alder"))["studies"][1]["state"] == state

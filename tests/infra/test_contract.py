@@ -1,6 +1,7 @@
 """Terraform's `contract` module agrees with the object keys of the protocol and with the handlers' log lines.
 
 That module computes the folder names, permission conditions, event filters and log patterns for the other modules.
+A permission's condition is called an IAM condition in Google Cloud, and an ABAC condition in Azure.
 """
 
 import re
@@ -133,7 +134,7 @@ def contract(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         "client": CLIENT,
         "bucket": BUCKET,
         "container": CONTAINER,
-        "staged_blocks": True,
+        "staged_blocks": True,  # makes Azure's conditions restrict the action WRITE as well as ADD
         "identities": IDENTITIES,
     }
     return apply(INFRA / "modules" / "contract", tmp_path_factory.mktemp("contract"), variables)
@@ -217,6 +218,7 @@ def test_gcs_create_permissions_match_the_keys(contract):
         for key in KEYS:
             assert gcs_allows_create(contract, kind, key) == belongs(key), (kind, key)
         assert not any(gcs_allows_create(contract, kind, key, bucket="another-bucket") for key in KEYS)
+    # Google's conditions check only a prefix and a suffix, so unlike Azure's they cannot refuse all STRAYS.
     wrong_suffix = f"readmission/updates/{CLIENT}/model.pkl"
     assert not gcs_allows_create(contract, "updates", wrong_suffix)
 
@@ -300,7 +302,8 @@ def test_azure_list_permissions_are_minimal(contract):
 @pytest.mark.parametrize("kind", ["federations", "consortiums"])
 def test_longest_condition_fits_the_azure_limit(tmp_path, kind):
     longest_name = 63  # characters
-    names = [str(number).ljust(longest_name, "f") for number in range(5)]
+    most_names = 5  # the Azure modules accept no more federations or consortiums per client
+    names = [str(number).ljust(longest_name, "f") for number in range(most_names)]
     variables = {kind: names, "client": "c" * longest_name, "container": "parent"}
     condition = apply(INFRA / "modules" / "contract", tmp_path, variables)["abac_conditions"]["updates"]
     assert len(condition.encode()) < 8 * 1024
@@ -327,7 +330,7 @@ def test_event_grid_passes_only_triggering_keys(contract, side, kinds):
             assert passes, key
         if passes:
             passed.add(type(keys.parse(key)))
-    # An offer passes the filter because it has the same suffix as an answer. The handler ignores it.
+    # An offer or an invalid key (NoneType) can pass, because it may end like an answer. The handler ignores both.
     assert passed - {type(None), keys.Offer} == set(kinds)
     assert not f"/blobServices/default/containers/another/blobs/{KEYS[0]}".startswith(filters["begins_with"])
 

@@ -2,6 +2,8 @@
 
 A probe is a small test object in a bucket. It asks a deployed function to check its permissions and write an answer.
 tests/benchmarks/test_doctor.py covers the doctor's findings in real functions with enforced permissions.
+
+In a finding, `sound` is whether the check passed (None if it did not run), and `came` is what was observed.
 """
 
 import json
@@ -88,7 +90,7 @@ def test_timer_ignores_an_old_probe() -> None:
     # A fresh probe, under another name, is answered.
     federation.parent_bucket.create(keys.probe("", OTHER_PROBE), b"")
     responder.answer_waiting()
-    assert len(list(federation.parent_bucket.list(""))) > 2
+    assert len(list(federation.parent_bucket.list(""))) > 2  # more than the two probes
 
 
 def test_client_answers_only_probes_in_its_private_state() -> None:
@@ -121,7 +123,8 @@ def test_probe_that_times_out_is_not_retried() -> None:
 
 def test_checks_stop_after_a_minute_and_report_the_rest() -> None:
     federation = Federation().start()
-    seconds = count(step=40.0)  # each reading of the clock advances it by 40 s
+    # Each reading of the clock advances it by 40 s. That leaves time for the parent bucket and one of three inboxes.
+    seconds = count(step=40.0)
     responder = make_responder(federation.parent, lambda: next(seconds), {})
     first, second = (list(responder.examine(name)) for name in (PROBE, OTHER_PROBE))
     for findings in (first, second):

@@ -53,7 +53,7 @@ def test_pauses_do_not_count_towards_the_dequeue_limit(folder: Path, tmp_path: P
         router.blob(event)
         attempts = [deliveries.get(timeout=WAIT_TIMEOUT) for _ in range(PAUSES + 1)]
     responses = [(attempt.status, attempt.number, attempt.outcome) for attempt in attempts]
-    # Each pause queues a new message, so every delivery is attempt 1.
+    # Each pause queues a new message, which the emulated host reports as 201. Every delivery is therefore attempt 1.
     assert responses == [(201, 1, "again")] * PAUSES + [(200, 1, "done")]
     lines = [json.loads(line) for line in log.read_text().splitlines()]
     ends = [(line["severity"], line["outcome"]) for line in lines if "outcome" in line]
@@ -64,6 +64,6 @@ def test_a_sweep_that_pauses_is_no_failure(folder: Path, tmp_path: Path):
     log = tmp_path / "log"
     with azure_function(folder, SETTINGS, log) as host:
         request = Request("/admin/functions/on_timer", {"Content-Type": "application/json"}, {}, timeout=60)
-        assert Caller().post(host, request) == (202, None)
+        assert Caller().post(host, request) == (202, None)  # the HTTP status, and no failure
     assert '"outcome": "paused"' in log.read_text()
     assert '"severity": "ERROR"' not in log.read_text()

@@ -50,7 +50,7 @@ def test_an_unavailable_store_is_named_and_retried(monkeypatch, caplog):
     with pytest.raises(Slept):
         run_parent(parent, once=False, poll_seconds=1, sleep=interrupt)
     assert "503 SlowDown" in caplog.text
-    assert run_parent(parent, once=True, poll_seconds=1) is False
+    assert run_parent(parent, once=True, poll_seconds=1) is False  # a single poll reports that it failed
 
 
 def test_a_client_that_locks_its_inbox_cannot_stop_the_parent(caplog):
@@ -76,10 +76,11 @@ def test_blocked_federation_does_not_stop_the_others(federation, caplog):
     def finish_orchard(_):
         federation.parent_bucket.create(str(keys.Finished("orchard")), b"")
 
+    # The loop continues while orchard runs. Orchard ends in the first pause, and then only meadow is left.
     with pytest.raises(FedbucketError, match="meadow: CohortUnreadable"):
         run_parent(federation.parent, once=False, poll_seconds=1, sleep=finish_orchard)
     assert "meadow: CohortUnreadable" in caplog.text
-    assert list(federation.inboxes["alder"].list("orchard/"))
+    assert list(federation.inboxes["alder"].list("orchard/"))  # orchard's tickets were sent
 
 
 def test_until_succeeds_although_another_study_is_blocked(federation, caplog):

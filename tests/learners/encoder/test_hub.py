@@ -34,6 +34,7 @@ class Hub(BaseHTTPRequestHandler):
         elif self.path.startswith("/api/"):
             self.reply(200, {"id": "org/model", "sha": "a" * 40, "siblings": [{"rfilename": "config.json"}]})
         else:
+            # A file download. The model "gated" lacks a token (401), and "unlicensed" an accepted licence (403).
             self.reply(401 if "gated" in self.path else 403, code="GatedRepo")
 
     do_HEAD = do_GET  # noqa: N815
@@ -59,6 +60,7 @@ def test_a_refusal_says_why_and_what_to_do(tmp_path):
             "HF_HUB_OFFLINE": "0",
         }
         environment = os.environ | hub_variables | {"NO_PROXY": "127.0.0.1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
+        # huggingface_hub reads these variables when it is imported, so it needs a new process.
         process = subprocess.run([sys.executable, "-c", FETCH], env=environment, capture_output=True, text=True)
         server.shutdown()
     reasons = ("is gated. Every site needs a token", "is gated", "no such model", "limits the requests")

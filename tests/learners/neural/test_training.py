@@ -72,6 +72,7 @@ def gradient(w: Vector) -> Vector:
 
 
 def trained_weights(squares: Task, **settings: Any) -> Vector:
+    """Return the weights after STEPS steps of `fit`. Without a batch size, each epoch is one step."""
     module = initial_module()
     fit(squares, module, DATA, TrainSettings(learning_rate=RATE, **settings), seed=1, epochs=STEPS, device="cpu")
     return weights(module)
@@ -213,7 +214,7 @@ def test_buffers_change_only_in_training(squares: Task):
 
 def test_metrics_cover_all_examples_at_once(squares: Task):
     generator = np.random.default_rng(5)
-    inputs = generator.standard_normal((2500, 2)).astype(np.float32)
+    inputs = generator.standard_normal((2500, 2)).astype(np.float32)  # enough rows for three evaluation batches
     targets = generator.standard_normal((2500, 1)).astype(np.float32)
     metrics = evaluate(
         squares, initial_module(), TensorDataset(torch.from_numpy(inputs), torch.from_numpy(targets)), "cpu"
@@ -253,7 +254,7 @@ def test_whole_torch_generator_state_is_secret():
 
 @pytest.mark.parametrize(("shape", "batch_size"), [((3,), 1024), ((3, 224, 224), 16), ((512,), 128)])
 def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tuple[int, ...], batch_size: int):
-    """The activations of a thousand photographs would take gigabytes."""
+    """To limit the activations' memory, a batch holds 2¹⁶ input values, but at least 16 and at most 1,024 examples."""
     batch_sizes = []
 
     class Mean(torch.nn.Module):

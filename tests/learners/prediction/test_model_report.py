@@ -1,4 +1,7 @@
-"""An additive model's results in the report page, in summary.json and in the terminal."""
+"""An additive model's results in the report page, in summary.json and in the terminal.
+
+`trained()` (see conftest.py) returns the folder of a finished run, whose inputs are age, dose, ward and seen.
+"""
 
 import json
 import re
@@ -101,6 +104,7 @@ def test_too_few_rows_leave_only_local_plots(tmp_path):
     assert "AUC" not in status
     cli("report", bucket, "--out", tmp_path / "page.html")
     assert "ROC curve" not in charts((tmp_path / "page.html").read_text())
+    # A local run can read the held-out rows, so it computes the curve from them without noise.
     assert "ROC curve" in charts((tmp_path / "run/report.html").read_text())
     assert run.summary["exact_curves"]["roc"][-1] == [1, 1]
 

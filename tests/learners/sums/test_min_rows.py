@@ -123,7 +123,7 @@ def test_high_minimum_allows_regression_on_a_category(tmp_path):
 
 @pytest.mark.parametrize(("declared", "as_declared"), [(70, True), (20, False)])
 def test_exact_study_accepts_a_declared_person_count(tmp_path, declared, as_declared):
-    """The site has 70 persons in 310 rows."""
+    """The site has 70 persons in 310 rows. A declared size may count either, and 20 matches neither."""
     site = open_site(tmp_path, persons_in_c=10, min_rows=5, **STUDIES["baseline groups"])
     settings = table_settings(
         table=site.table.model_dump(mode="json"), privacy={"mechanism": "none"}, examples=declared, rounds=1
@@ -173,6 +173,7 @@ def test_minimum_applies_to_non_missing_values_per_group(tmp_path, measured, fit
 
 
 def test_a_crossed_cell_below_the_minimum_is_a_warning(tmp_path):
+    # Ward c meets the minimum, but only two of its five persons have the outcome 1.
     site = open_site(tmp_path, persons_in_c=5, min_rows=5, **STUDIES["baseline groups"])
     findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
     assert [notice.code for notice in findings.notices] == ["small-crossed-cell"]
@@ -181,6 +182,6 @@ def test_a_crossed_cell_below_the_minimum_is_a_warning(tmp_path):
 def test_unused_held_out_rows_are_reported_beside_a_crossed_cell(tmp_path):
     site = open_site(tmp_path, persons_in_c=5, min_rows=5, **STUDIES["baseline groups"])
     findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
-    checked = findings.checked.model_copy(update={"held_out": 3})
+    checked = findings.checked.model_copy(update={"held_out": 3})  # fewer than `min_rows`, so they are not used
     lines = describe_findings(replace(findings, checked=checked), "rows.csv")
     assert "3 held-out rows are fewer" in " ".join(lines)

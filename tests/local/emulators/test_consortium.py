@@ -21,6 +21,7 @@ from tests.support.studies.member_folders import run
 def test_relayed_members_run_several_studies_without_restart(tmp_path):
     studies = STUDIES | {"readmission": f"{STUDIES['readmission']} --statistics --set privacy.epsilon=4"}  # few rounds
     outcome = run_consortium(tmp_path / "run", studies)
+    # The reason "rounds" means that a study has completed all of its rounds.
     assert {study: ending.reason for study, ending in outcome.endings.items()} == dict.fromkeys(STUDIES, "rounds")
     assert len({ending.sha256 for ending in outcome.endings.values()}) == 3
     assert outcome.processes == 6  # all hosts still run: two per party in Google Cloud, and one per party in Azure
@@ -43,7 +44,7 @@ def test_image_study_runs_in_the_functions_of_both_clouds(tmp_path):
     run("new", tmp_path / "skin", "--images", "--encoder", encoder, "--from", tmp_path / "pilot")
     draft = tomllib.loads((tmp_path / "skin/federation.toml").read_text()) | {"rounds": 1}
     files = {path.name: path.read_bytes() for path in encoder.iterdir() if path.is_file()}
-    shutil.rmtree(encoder)
+    shutil.rmtree(encoder)  # so that the functions must read the encoder from their buckets
 
     def upload(bucket, seed):
         store = with_any_names(open_store(bucket))

@@ -396,11 +396,11 @@ def test_a_header_larger_than_the_readers_limit_is_not_read() -> None:
 
     with pytest.raises(InvalidTensorFile, match=f"{HEADER_LENGTH} bytes"):
         layout.read_layout(read, len(VALID), max_header_bytes=HEADER_LENGTH - 1)
-    assert requests == [(0, 8)]
+    assert requests == [(0, 8)]  # only the header's length was read
     assert layout.read_layout(read, len(VALID), max_header_bytes=HEADER_LENGTH) == layout.layout_of(VALID)
 
 
-def test_a_header_above_the_limit_is_refused_unread() -> None:
+def test_a_header_above_the_default_limit_is_refused_unread() -> None:
     def read(offset: int, count: int) -> bytes:
         assert offset == 0
         assert count == 8

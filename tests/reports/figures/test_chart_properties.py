@@ -85,8 +85,8 @@ def test_a_metric_by_round(name, scored, others):
     federated, pooled, alone, gain, low, high = others
     values = {"federated": federated, "pooled": pooled, "alone": alone}
     result = MetricComparison(name, values, {"pooled": Gain(gain=gain, low=low, high=high)})
-    assert_drawn(curve_chart(result, scored, [0], "constant", height=200).svg)
-    assert_drawn(curve_chart(MetricComparison(name, {}, {}), scored, [], "constant", height=200).svg)
+    assert_drawn(curve_chart(result, scored, void=[0], constant="constant", height=200).svg)
+    assert_drawn(curve_chart(MetricComparison(name, {}, {}), scored, void=[], constant="constant", height=200).svg)
 
 
 @few_examples
@@ -104,7 +104,8 @@ def assert_drawn_on_page_and_in_file(plot):
 @few_examples
 @given(series(), SCALES)
 def test_a_forest_plot(values, scale):
-    marks = [Mark(*values[:3]), None, Mark(values[3]), Mark(1.0, is_reference=True)]
+    value, low, high, value_without_interval, *_ = values
+    marks = [Mark(value, low, high), None, Mark(value_without_interval), Mark(1.0, is_reference=True)]
     rows = tuple(Row("term", ("1",), mark) for mark in marks)
     table = Table("table", "A table", ("Term", "Ratio"), rows, axis=Axis("Ratio", scale, reference=1.0))
     for svg in (ForestPlot(table).draw_head(), ForestPlot(table).draw_cell(rows[0]), draw_exhibit(table)):
@@ -146,7 +147,8 @@ def test_a_time_line(times):
 
 def test_end_label_of_an_earlier_score_names_its_round():
     diverged = [(1, 0.5), (2, 0.7), (3, math.nan)]
-    assert "(round 2)</text>" in curve_chart(MetricComparison("auc", {}, {}), diverged, [], "constant", height=200).svg
+    curve = curve_chart(MetricComparison("auc", {}, {}), diverged, void=[], constant="constant", height=200).svg
+    assert "(round 2)</text>" in curve
     compared = runs_chart("auc", {"diverged": diverged, "short": diverged[:2]}, height=200).svg
     assert "diverged (round 2)</text>" in compared
     assert "short</text>" in compared

@@ -1,4 +1,7 @@
-"""The recipe for a kind of model: its folder, its rows in the tables of kinds, and its entry in the settings."""
+"""Follow the recipe in docs/development.md for adding a kind of model, in a copy of the package.
+
+KIND and PROPOSAL are the new modules, and SECTION declares their settings. PROGRAM then uses the model in that copy.
+"""
 
 import json
 
@@ -68,7 +71,7 @@ class CountingLearner(SumLearner):
         return np.bincount(cells, rows.weights, self.plan[round_].size)
 
     def step(self, round_, state, total):
-        if total is None:
+        if total is None:  # the round closed without a sum
             return {}
         counts = state["model.counts"] + total.values.reshape(self.shape)
         return {"model.counts": counts, FITTED_ROUNDS: state[FITTED_ROUNDS] + 1}

@@ -1,5 +1,7 @@
 """Measure how much a release differs between two data sets that differ in one row.
 
+A release is a figure that a client computes from its rows and sends out, such as a sum of gradients.
+
 A slot is a fixed position in a batch. With slots, removing a row leaves every other row in its position. The control
 repeats the measurement without that protection.
 """
@@ -46,6 +48,7 @@ def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
     this depend on the processor, so the function searches for them.
 
     In the report, "seen" is the largest change with slots, and "control" is the largest change without them.
+    "refused_by" is None, because fedbucket raises no error in this case.
     """
     random = Random(3)
     seen = 0.0

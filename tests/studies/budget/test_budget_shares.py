@@ -35,6 +35,7 @@ def test_the_shares_of_studies_add_up_to_that_of_the_ledger(tmp_path):
     budget = read_json("studies", grove.file("alder"))["budget"]
     share_by_epsilon = {round(entry["epsilon"], 3): entry["share"] for entry in budget["costs"]}
     assert share_by_epsilon == pytest.approx(SHARES, rel=1e-3)
+    # `cost` is from the last approval, so its "share_after" includes all three studies.
     assert budget["share_with_reservations"] == cost["share_after"] == pytest.approx(sum(SHARES.values()), rel=1e-3)
     assert budget["share_spent"] == 0
     assert "left: 71 %" in text(run("studies", grove.file("alder")))  # the three shares add up to 29 %
@@ -43,7 +44,7 @@ def test_the_shares_of_studies_add_up_to_that_of_the_ledger(tmp_path):
 @pytest.mark.lengthy
 def test_a_ledger_with_dp_sgd_shows_its_total_epsilon_instead(tmp_path):
     grove = MemberFolders(tmp_path, clients=("birch",), budget=10.0)
-    code = b"import only_in_the_function\n"
+    code = b"import only_in_the_function\n"  # the import fails here, so `approve` does not try the task
     (tmp_path / "birch/task.py").write_bytes(code)
     privacy = PRIVACY | {"mechanism": "dp-sgd", "epsilon": 1.0, "sampling_probability": 0.25}
     grove.start(terms={"task_sha256": sha256(code)}, table=None, model=WEIGHTS, privacy=privacy)

@@ -29,7 +29,7 @@ def _sizeless() -> Iterator[Mapping[str, str]]:
     port = free_port()
     command = [sys.executable, "-m", "tests.support.servers.sizeless", str(port)]
     variables = {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}
-    with emulation.Emulator("gcs", command, port, variables, lambda line: None) as emulator:
+    with emulation.Emulator("gcs", command, port, variables, on_line=lambda line: None) as emulator:
         yield emulator.environment
 
 

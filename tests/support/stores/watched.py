@@ -102,14 +102,14 @@ class WatchedStore:
     def writer(self, key: str, size: int) -> Iterator[Writer]:
         with self._call(f"begin {key}"):
             pass  # only run the hooks
-        number = None
+        commit_number = None  # stays None if the upload fails before its commit
         try:
             with self._inner.writer(key, size) as out:
                 yield _WatchedWriter(out, lambda: self._call(f"write {key}"))
-                number = self._before(f"commit {key}")
+                commit_number = self._before(f"commit {key}")
         finally:
-            if number is not None:
-                self._after(number)
+            if commit_number is not None:
+                self._after(commit_number)
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         number = self._before(f"list {prefix}")

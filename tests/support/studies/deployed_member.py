@@ -23,6 +23,7 @@ def network(tmp_path, monkeypatch):
         make_bucket("gs://data")
         open_store("gs://data").create("births.csv", Path("births.csv").read_bytes())
         network.run("offer client.toml --table births --data gs://data/births.csv --yes")
+        # With `relayed`, commands see a study only after the member's function has copied it in a sweep.
         network.edit(f'parent = "{network.url}"', f'parent = "{network.url}"\nrelayed = true')
         network.start_births()
         instance().sweep("timer")

@@ -1,4 +1,8 @@
-"""The coordinator follows, stops and derives studies in the console."""
+"""The coordinator follows, stops and derives studies in the console.
+
+To derive a study is to copy an earlier one with changes. Posting "derive" only shows a preview, with the digest of the
+new settings. Posting "propose" with that digest publishes them. `folders.start()` proposes the study "first", at ε = 4.
+"""
 
 import re
 

@@ -1,4 +1,8 @@
-"""`fedbucket new --from all.csv` with `--site-column` or `--sites`."""
+"""`fedbucket new --from all.csv` with `--site-column` or `--sites`.
+
+The fixture `frame` has 900 patients, with the columns age, treated, died and hospital. The hospitals are São Paulo,
+St. Mary's and Zürich.
+"""
 
 from pathlib import Path
 
@@ -59,6 +63,7 @@ def test_european_file_with_missing_and_tiny_sites(frame):
 
 def test_random_sites_keep_persons_together(frame):
     frame["patient_id"] = np.arange(900) % 300
+    # No warning says that some persons occur at several sites.
     assert "occur at" not in new(frame, "--sites", "5", "--target", "died")
     sites = read_sites().values()
     assert [len(rows) for rows in sites] == [180] * 5

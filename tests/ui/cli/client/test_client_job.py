@@ -66,7 +66,7 @@ def run(machine: ClientMachine, **variables: str) -> tuple[int, str, str]:
         return wait_for_exit(process)
 
 
-def is_training(machine: ClientMachine) -> bool:
+def has_started_training(machine: ClientMachine) -> bool:
     return any(open_store(machine.state).list(keys.attempts("orchard", 0)))
 
 
@@ -76,7 +76,7 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
         queue_variables: Mapping[str, str] = {**tickets.environment, "FEDBUCKET_QUEUE_URL": tickets.url}
 
         def executions_due(running: int) -> int:
-            """Return how many executions the azure-queue scaler would start, with a limit of one at a time."""
+            """Return how many runs of the job Azure's queue scaler would start, with a limit of one at a time."""
             wanted = min(1, tickets.length)
             return max(0, wanted - running)
 
@@ -84,7 +84,7 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
         tickets.put("the same event, again")
         assert executions_due(running=0) == 1
         with execution(machine, seconds_per_step=0.1, **queue_variables) as first:
-            wait_until(lambda: is_training(machine))
+            wait_until(lambda: has_started_training(machine))
             assert tickets.length == 0
             tickets.put("the same event, late")
             assert executions_due(running=1) == 0
@@ -110,7 +110,7 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
 @pytest.mark.lengthy
 def test_sigterm_saves_a_checkpoint_and_the_retry_resumes(machine: ClientMachine) -> None:
     with execution(machine, seconds_per_step=0.1) as process:
-        wait_until(lambda: is_training(machine))
+        wait_until(lambda: has_started_training(machine))
         process.send_signal(signal.SIGTERM)
         status, outcome, log = wait_for_exit(process)
     assert (status, outcome) == (75, "paused"), log  # 75 is EX_TEMPFAIL, which asks for a retry
@@ -149,13 +149,14 @@ def test_error_names_an_invalid_queue_url(machine: ClientMachine, capfd) -> None
     assert status == 1
     assert outcome == "failed"
     assert "objects: expected the URL of a queue" in log
-    assert not is_training(machine)
+    assert not has_started_training(machine)
     assert "Traceback" not in capfd.readouterr().err
 
 
 @pytest.mark.lengthy
 def test_retry_fails_until_the_round_is_answered(machine):
     """A failed attempt blocks the round until `time_limit` has passed. Until then, a retry must not report success."""
+    # Record a failed attempt. Here `time_limit=0` only turns off the record's renewal: the job's limit is still 600 s.
     with pytest.raises(TaskError), attempting(open_store(machine.state), "orchard", 0, time_limit=0):
         raise TaskError("no table")
     status, outcome, log = run(machine)

@@ -103,6 +103,7 @@ def test_exact_baseline_table_matches_pandas(invoke):
     lines = [row for row in read_csv("runs/s/baseline.csv") if (row["column"], row["group"]) == ("dose", "arm: drug")]
     exact = [doses.mean(), doses.std(), *doses.quantile([0.25, 0.5, 0.75]), doses.isna().sum()]
     assert [float(row["value"]) for row in lines] == pytest.approx(exact)
+    # Unlike a regression, a baseline table keeps the ten rows without a dose.
     assert [row["count"] for row in read_csv("runs/s/row-flow.csv")] == ["90", "63", "437"]
 
 
@@ -120,6 +121,7 @@ def test_member_without_usable_rows_can_approve(tmp_path, monkeypatch):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("basel", "genoa")
+    # No row meets this criterion, because `days` is at most 30 in the members' tables.
     parties.parent("start federation.toml --purpose Audit --set table.include.days.at_least=1000")
     review = parties.run("basel", f"approve client.toml readmission --yes --fingerprint {parties.members.fingerprint}")
     assert "no usable row" in " ".join(review.split())
