@@ -1,8 +1,9 @@
 """A federation's status, and the verification of its history.
 
 A run's exit status is 0 for success, 1 for failure, and 4 if some client's updates were never averaged.
+If both 1 and 4 apply, it is 4. A *void* round closes without a quorum, and leaves the model unchanged.
 
-`federation.instead[client, round]` replaces a client's handlers in one round, so `lambda: None` makes it absent.
+`federation.overrides[client, round]` replaces a client's handlers in one round, so `lambda: None` makes it absent.
 An upload of None is a withdrawal.
 """
 
@@ -57,7 +58,7 @@ def test_outcome_names_a_client_that_was_never_averaged():
     federation.overrides = {("birch", round_): lambda: None for round_ in range(3)}
     federation.overrides[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
     outcome = status(federation.run().parent_bucket, "orchard").outcome
-    assert outcome.never_averaged == {"birch": "absent"}
+    assert outcome.never_averaged == {"birch": "absent"}  # the cause in the last round
     assert outcome.learned is True
     assert outcome.exit_status == 4
     assert outcome.warning.startswith("1 of 3 sites took no part in the model. birch: absent")
@@ -112,6 +113,7 @@ def test_status_reports_each_clients_state():
         "elder": "waiting",
     }
     federation.deliver_all()
+    # The parent has now examined the three uploads.
     assert list(answers(federation).values()) == ["accepted", "rejected", "withdrawn", "waiting", "waiting"]
     details = {answer.client: answer.detail for answer in status(federation.parent_bucket, "orchard").answers}
     assert details.pop("birch").startswith("not-safetensors: expected a safetensors file")

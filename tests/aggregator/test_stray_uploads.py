@@ -38,7 +38,7 @@ def trigger(bucket, names):
         "weights.safetensors",
         "0.safetensors",
         "000000.npz",
-        "000001.safetensors",
+        "000001.safetensors",  # a valid name, but round 1 is not open yet
         "my weights (é).pt",
         "old/000000.safetensors",
     ],
@@ -76,7 +76,7 @@ def test_consortium_reports_only_misplaced_uploads(tmp_path, caplog):
         members.approve(client)
     members.step(2)
     members.start("second")
-    upload(members.bucket, keys.probe("grove/updates/alder/", "abc"))
+    upload(members.bucket, keys.probe("grove/updates/alder/", "abc"))  # a test object of `fedbucket doctor`
     assert [find_stray_uploads(members.bucket, f"grove.{study}") for study in ("first", "second")] == [[], []]
     upload(members.bucket, "grove/updates/alder/000000.safetensors")
     trigger(members.bucket, ["grove/updates/alder/000000.safetensors"])

@@ -1,4 +1,7 @@
-"""The cost of waiting: each firing of a timer makes a fixed number of requests, however old the run is."""
+"""The cost of waiting: each firing of a timer makes a fixed number of requests, however old the run is.
+
+The tests pin the current numbers of requests, because docs/specification/benchmarks.md estimates costs from them.
+"""
 
 from collections import Counter
 from collections.abc import Callable
@@ -163,6 +166,7 @@ def test_tickets_are_sent_concurrently_and_independently():
     settings = federation_settings(["alder", "birch", "cedar", "dogwood"])
     start(store, settings, model_file(settings, 0, FIRST))
     with pytest.raises(ExceptionGroup, match="for 1 sites") as caught:
+        # `tickets` is the number of inboxes that the parent writes to concurrently.
         publish(Parent(store, open_inbox, time_limit=0, tickets=4), settings.name, 0)
     assert caught.value.exceptions[0].__notes__ == ["while opening round 0 of orchard for birch"]
     assert sorted(opened_inboxes) == ["gs://alder", "gs://cedar", "gs://dogwood"]
@@ -174,6 +178,7 @@ def test_tickets_are_sent_concurrently_and_independently():
     ids=["a quorum", "no quorum"],
 )
 def test_large_clock_rollback_does_not_block_the_deadline(present: set[str], averaged: set[str]):
+    """A round is overdue if its start lies more than one deadline in the future. Without a quorum, it is void."""
     year = 365 * 86_400
     federation = Federation(federation_settings(rounds=1))
     federation.offline = set(federation.settings.roster) - present

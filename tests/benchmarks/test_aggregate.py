@@ -61,4 +61,5 @@ def test_peak_memory_stays_within_the_estimate(case: dict[str, Any]) -> None:
     options = [f"--{name}={value}" for name, value in case.items()]
     result = CliRunner().invoke(memory.main, options, catch_exceptions=False)
     report = json.loads(result.output)
+    # "imported_mib" is the memory in use after the imports, and "computed_mib" is the estimate of the peak.
     assert report["imported_mib"] < report["peak_mib"] <= report["computed_mib"]

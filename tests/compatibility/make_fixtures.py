@@ -123,6 +123,7 @@ class Version:
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, path)), "OMP_NUM_THREADS": "1"}
         environment["KILL_AT"] = f"rounds/{killed_in_round:06d}/cohort.json"
         command = [sys.executable, *arguments]
+        # KILL_SWITCH kills its whole process group. The new session keeps this process out of that group.
         process = subprocess.run(
             command, cwd=cwd, env=environment, capture_output=True, text=True, start_new_session=True
         )
@@ -224,6 +225,7 @@ def add_masking(old, study):
     settings = tomllib.loads((study / "federation.toml").read_text()) | {"rounds": ROUNDS, "secure_aggregation": {}}
     settings["round"]["quorum"] = len(CLIENTS)
     for entry in settings["client"]:
+        # `keygen` writes the private key, and prints the public key as a line of TOML.
         entry |= tomllib.loads(old.fedbucket(study, "keygen", f"clients/{entry['id']}.key"))
         path = study / f"clients/{entry['id']}.toml"
         client_settings = tomllib.loads(path.read_text())
@@ -263,7 +265,7 @@ def record_table_study(old, folder, name, state, out):
         from tests.support.learners.tiny_encoders import save_encoder  # it needs transformers
 
         save_encoder(folder / "encoder", "text")
-    killed_in_round = table_studies.KILLED_IN_ROUND.get(name, 0)
+    killed_in_round = table_studies.KILLED_IN_ROUND.get(name, 0)  # unused for a consortium, which stops by itself
     interrupted = state == "unfinished" and name not in table_studies.CONSORTIUMS
     script = table_studies.__file__
     old.python(folder, script, "write", name, state, interrupted=interrupted, killed_in_round=killed_in_round)

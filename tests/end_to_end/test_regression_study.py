@@ -33,6 +33,7 @@ def study(parties, name="readmission"):
 def test_old_draft_gets_the_new_method_and_a_forecast(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     printed = parties.parent(f"{START_FROM_DRAFT} --set privacy.epsilon=1")
+    # The draft states no version, so it gets version 2 and the 25 rounds that this version needs with DP.
     assert study(parties).table.glm.version == 2
     assert study(parties).rounds == 25
     assert "Intervals are likely to be withheld" in printed
@@ -53,6 +54,7 @@ def test_old_draft_gets_the_new_method_and_a_forecast(tmp_path):
     ids=["default", "unmasked", "set", "lowered in the draft"],
 )
 def test_exact_regression_needs_all_sites_by_default(tmp_path, draft, options, quorum):
+    """The draft lists two pilot sites, so its quorum of 2 means all sites. A derived study needs all of them again."""
     parties = consortium(tmp_path, draft)
     parties.parent(f"{START_FROM_DRAFT} {options}")
     parties.parent("start --from readmission --name next --allow-weaker")
@@ -67,6 +69,7 @@ def test_start_downgrades_the_method_for_an_older_member(tmp_path, monkeypatch):
         output = parties.parent(f"{START_FROM_DRAFT} --name {name} --set table.glm.site_effects=auto {options}")
         return output, study(parties, name).table.glm
 
+    # Automatic site effects select version 4, which tolerates an input that is collinear with the sites.
     _, glm = start("current")
     assert glm.version == 4
     # Lyon sends a heartbeat that reports release 0.3.0.

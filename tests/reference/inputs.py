@@ -46,9 +46,9 @@ def write_tables(columns):
         dialect = {"sep": ";", "decimal": ","} if site == "b" else {}
         make_table(rows, seed)[columns.split()].to_csv(f"{site}.csv", index=False, **dialect)
         os.utime(f"{site}.csv", (NOW, NOW))
-    new_rows = make_table(12, len(SITE_ROWS))
-    new_rows.loc[1, "route"] = "inhaled"
-    new_rows.loc[2, "dose"] = 400
+    new_rows = make_table(12, seed=len(SITE_ROWS))
+    new_rows.loc[1, "route"] = "inhaled"  # a level that no site has
+    new_rows.loc[2, "dose"] = 400  # far above the sites' doses
     new_rows.to_csv("new.csv", index=False)
 
 

@@ -2,8 +2,9 @@
 
 Each test is one attempt and its result. `docs/specification/threat-model.md` lists them.
 
-Birch is the attacker. `federation.instead[client, round]` replaces a client's handlers in one round. `reference`
+Birch is the attacker. `federation.overrides[client, round]` replaces a client's handlers in one round. `reference`
 computes the expected global models from the clients that each round averages. An upload of None is a withdrawal.
+FIRST holds the weights of the initial model.
 """
 
 import json
@@ -167,6 +168,7 @@ def test_first_of_update_and_withdrawal_counts(first: str):
 def test_overwritten_update_stalls_the_run_until_restored(frozen: bool, gone: bool):
     """The handlers cannot prevent this. Clients must not be allowed to overwrite, and the bucket must keep versions."""
     federation = Federation(federation_settings(quorum=3)).start()
+    # Hold back the first receipt's event. All three updates are recorded by then, so that event closes the round.
     event = federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
     recorded = federation.parent_bucket.read(update_key())
     if frozen:
@@ -230,7 +232,7 @@ def test_inspection_and_pruning_ignore_a_flood():
     assert [row.verdict for row in verify(store, "orchard")] == ["good"] * 3
     assert status(store, "orchard") == status(undisturbed.parent_bucket, "orchard")
     assert read_bucket(store, "orchard") == read_bucket(undisturbed.parent_bucket, "orchard")
-    removable = list_removable_updates(store, "orchard", 999_999)
+    removable = list_removable_updates(store, "orchard", before=999_999)
     count_by_round = {round_: len(updates) for round_, updates in removable.items()}
     assert count_by_round == dict.fromkeys(range(3), len(CLIENTS))
 
@@ -296,7 +298,7 @@ def test_false_metric_can_end_a_run_early():
 
 @pytest.mark.parametrize("value", [9.9e99, -9.9e99])
 def test_extreme_metric_does_not_overflow(value: float):
-    """Metrics must be bounded well below the largest float64, or large weights would overflow the weighted sum."""
+    """A metric's magnitude must be below 1e100, so that even a huge number of examples cannot overflow its sum."""
     roster = [{"id": client, "examples": 10**18, "inbox": f"gs://{client}"} for client in CLIENTS]
     federation = Federation(
         federation_settings(metrics={"share": "open"}, client=roster), metrics=lambda *_: {"accuracy": value}
@@ -327,4 +329,4 @@ def test_free_rider_is_averaged():
     )
     updates = {client: trained_weights(FIRST, client, 0) for client in CLIENTS} | {"birch": unchanged}
     members = [(updates[client], EXAMPLES[client]) for client in CLIENTS]
-    assert federation.run().models[1] == model_file(federation.settings, 1, mean(members, FIRST), "rounds")
+    assert federation.run().models[1] == model_file(federation.settings, 1, mean(members, FIRST), final="rounds")

@@ -75,9 +75,8 @@ def test_function_killed_before_a_write_is_resumed(tmp_path, round_, call):
 
 
 def test_crashes_do_not_change_a_model_without_dp(tmp_path):
-    undisturbed = make_crashing_study(tmp_path, Crash(), privacy=NO_PRIVACY).run(
-        Random(1)
-    )  # `Crash()` injects no fault
+    no_faults = Crash(at=None)
+    undisturbed = make_crashing_study(tmp_path, no_faults, privacy=NO_PRIVACY).run(Random(1))
     crashed = make_crashing_study(tmp_path, Flaky(1, 0.004), privacy=NO_PRIVACY).run(Random(1))
     for name, tensor in undisturbed.state().items():
         np.testing.assert_array_equal(crashed.state()[name], tensor)

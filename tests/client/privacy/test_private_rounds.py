@@ -1,6 +1,12 @@
 """A private round makes one noised release, which is charged, stored and uploaded in this order despite crashes.
 
 A client that cannot pay releases nothing.
+
+The mechanisms "example" and "client" add Gaussian noise to a finished update, and are named after the unit that they
+protect. "dp-sgd" adds its noise during training. A study costs ε = 8 (EPSILON), and has two rounds by default.
+
+`opened()` starts round 0 of the federation "orchard". `train`, `set_budget` and `charges` apply to the client alder.
+RELEASE is the key of alder's stored release for round 0, and UPDATE is the key of its upload.
 """
 
 import logging
@@ -144,7 +150,7 @@ def assert_nothing_unpaid(federation: PrivateFederation) -> None:
 def test_withdrawal_survives_a_crash_at_any_call():
     def prepare() -> Scene:
         scene = by_ticket("example")
-        scene.federation.set_budget(0.5)
+        scene.federation.set_budget(0.5)  # too little for one round
         return scene
 
     for scene, plan in crashes(prepare):
@@ -314,7 +320,7 @@ def test_retry_reuses_the_charge_with_fresh_noise():
     federation.set_budget(0.1)  # a paid round is not rechecked against the budget
     scene.retry()
     assert federation.charges() == paid
-    assert federation.learners["alder"].calls == [0, 0]
+    assert federation.learners["alder"].calls == [0, 0]  # round 0 was trained twice
     all_noise = np.concatenate([noise for _, noise in federation.noise_draws])
     first_attempt, second_attempt = np.split(all_noise, 2)
     assert not np.isclose(first_attempt, second_attempt).any()
@@ -386,7 +392,7 @@ def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
         assert federation.cohort(round_).withdrawn == ("alder",)
         assert federation.summary(round_).averaged == ("birch",)
     _, second_ticket = federation.tickets("alder")
-    assert second_ticket.last == "withdrawn"
+    assert second_ticket.last == "withdrawn"  # a ticket reports the client's outcome in the previous round
     assert {name for name, _ in federation.noise_draws} == {"birch"}
     noise_multiplier = mechanism_of(federation.settings, "alder").event.noise_multiplier
     cost = gaussian_epsilon([noise_multiplier])

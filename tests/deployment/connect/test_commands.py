@@ -68,6 +68,7 @@ def test_submit_refuses_unfetched_rounds_and_stale_files(tmp_path):
     federation.finish_round()
     run_successfully("client", "submit", federation.file(), "old.npz")  # repeats the first round's submission
     run_successfully("client", "fetch", federation.file())
+    # old.npz is older than the last fetch, and the metadata of first.safetensors name the previous round.
     for file in ("old.npz", "first.safetensors"):
         assert "is stale" in run("client", "submit", federation.file(), file).stderr
     assert len(federation.uploads()) == 1
@@ -152,6 +153,7 @@ def test_review_warns_of_excessive_noise(tmp_path):
     run_successfully(
         "start", "loop/federation.toml", "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes
     )
+    # The study protects whole sites, and the member's budget is per row, so it needs `--other-budget`.
     assert "Nothing will be learned" in text(members.approve("alder", "--other-budget", 20))
 
 
@@ -171,7 +173,7 @@ def test_consortium_runs_an_external_study(tmp_path):
     for client in clients:
         review = text(members.approve(client, "--other-budget", 20))
         assert "Each member runs its own code" in review
-        assert "data-client-replace-one" in review
+        assert "data-client-replace-one" in review  # the ledger for the budget per site
     members.step(2)  # `client run` relays the decisions, and trains nothing
     connections = [fedbucket.connect(members.file(client)) for client in clients]
     for _ in range(2):
@@ -187,7 +189,7 @@ def test_consortium_runs_an_external_study(tmp_path):
     run_successfully("start", "--parent", members.bucket.url, "--from", "loop", "--name", "again", "--yes")
     for client in clients:
         members.approve(client)
-        assert poll(fedbucket.connect(members.file(client))) is None
+        assert poll(fedbucket.connect(members.file(client))) is None  # the parent has not opened the study yet
     members.step()
     round_ = poll(fedbucket.connect(members.file("alder")))
     assert round_.weights["scale"] == INITIAL["scale"]

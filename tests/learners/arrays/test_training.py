@@ -44,7 +44,7 @@ FAILURES = {
     "return weights | {'w': np.ones(3)}": r"w: expected \(2,\), got \(3,\)",
     "return weights | {'w': np.array(['a', 'b'])}": "real numbers",
     "return weights | {'w': np.array([np.nan, 1])}": "NaN or infinity",
-    "return weights | {'w': np.array([1e300, 1])}": "NaN or infinity",
+    "return weights | {'w': np.array([1e300, 1])}": "NaN or infinity",  # `w` is float32, in which 1e300 overflows
     "return weights": "changed no weight",
 }
 
@@ -82,7 +82,7 @@ def test_a_round_returns_the_trained_weights_or_their_difference(tmp_path):
     # The weights start at 1, and move by the learning rate 0.1 times the column means (2, 3).
     assert Site(tmp_path).learn().weights["w"] == pytest.approx([1.2, 1.3])
     difference = Site(tmp_path, privacy=PRIVATE).learn().difference
-    assert set(difference) == {"w", "b"}
+    assert set(difference) == {"w", "b"}  # without the integer tensor "steps"
     assert difference["w"] == pytest.approx([0.2, 0.3])
 
 
@@ -125,6 +125,7 @@ def test_an_invalid_model_is_refused_before_any_row_is_read(tmp_path, changed, e
 
 
 def test_a_missing_data_file_costs_no_budget(tmp_path, monkeypatch):
+    """A missing file reveals nothing about any row, so it raises an error instead of giving a paid zero update."""
     site = Site(tmp_path, privacy=PRIVATE)
     (tmp_path / "data").unlink()
     monkeypatch.chdir(tmp_path)
@@ -133,6 +134,7 @@ def test_a_missing_data_file_costs_no_budget(tmp_path, monkeypatch):
 
 
 def test_without_privacy_a_failure_is_an_error_with_its_line(tmp_path):
+    # TASK has 13 lines, so the body of the appended `step` is line 15.
     with pytest.raises(TaskError, match=r"train\(\) raised ZeroDivisionError.*line 15"):
         Site(tmp_path, define_step("1 / 0")).learn()
 
@@ -146,7 +148,7 @@ def test_shared_metrics_omit_undefined_and_failed_values(tmp_path):
     site = Site(tmp_path, code, privacy=PRIVATE, metrics={"share": "open"})
     assert site.learn().metrics == {"loss": 1.0}
     assert site.learn(w=np.zeros(2, np.float32)).metrics == {}
-    assert Site(tmp_path, code, privacy=PRIVATE).learn().metrics == {}
+    assert Site(tmp_path, code, privacy=PRIVATE).learn().metrics == {}  # by default, metrics are not shared
 
 
 @pytest.mark.parametrize(("line", "message"), FAILURES.items())
@@ -181,7 +183,7 @@ def test_unnamed_initial_weights_are_taken_in_order(tmp_path):
     [
         ("def initial_weights(): ...\nraise SystemExit", True),
         ("from mine import initial_weights, train", True),
-        ("def initial_weights(:", True),
+        ("def initial_weights(:", True),  # so that loading reports the syntax error, and not a missing torch
         ("def initial_weights(): ...\ndef model(): ...\ndef data(): ...", False),
         ("def model():\n    initial_weights = 1", False),
     ],

@@ -34,6 +34,7 @@ def test_a_saved_model_does_not_replace_another_one(trained, tmp_path):
     for _ in range(2):
         cli("client", "run", client, "--once", "--out", tmp_path / "kept")
     assert earlier.read_bytes() == b"earlier"
+    # The new model goes into a subfolder, which the second run reuses.
     (saved,) = earlier.parent.glob("*/model.safetensors")
     assert saved.read_bytes() == (trained() / "model.safetensors").read_bytes()
 
@@ -101,6 +102,7 @@ def test_predict_takes_a_client_file_and_checks_its_pin(trained, tmp_path, awkwa
 @pytest.mark.lengthy
 def test_client_run_reports_missing_torch(trained, tmp_path):
     client = deploy(trained(), tmp_path)
+    # Replace the additive study by a logistic one, which is trained with PyTorch.
     study = trained("logistic").parents[1] / "study/federation.toml"
     shutil.rmtree(tmp_path / "parent")
     cli("start", study, "--parent", (tmp_path / "parent").as_uri(), "--task", "table")

@@ -1,4 +1,8 @@
-"""Table models in Python: `fedbucket.load`, `Run.model`, and data frames."""
+"""Table models in Python: `fedbucket.load`, `Run.model`, and data frames.
+
+Two fixtures come from conftest.py. `trained()` returns the folder of a finished run, and `awkward` is a CSV file with
+missing, unknown, unreadable and extreme cells.
+"""
 
 import shutil
 from dataclasses import replace
@@ -62,6 +66,7 @@ def test_a_frame_is_checked_like_a_file(trained, tmp_path):
 
 
 def test_collapsed_range_only_warns(trained, tmp_path):
+    """Noise can collapse a learned range. Values outside such a range are no evidence of a wrong unit."""
     model = fedbucket.open(trained()).model()
     ranges = model.predictor.ranges.copy()
     ranges[0] = 0, 2e-12  # shrink the learned range of `age` almost to a point

@@ -38,7 +38,8 @@ def tabulate(folder, is_private, runs):
     FRAME.to_csv(folder / "a.csv", index=False)
     trial = draft_trial(folder / "study", [folder / "a.csv"], PredictionRequest(), Scope("arm", is_private=is_private))
     trial.write()
-    study = plan_statistics_study(trial.settings, 1.0, Baseline(by="arm"))
+    epsilon = 1.0
+    study = plan_statistics_study(trial.settings, epsilon, Baseline(by="arm"))
     random = np.random.default_rng(1)
     split = read_split(folder / "a.csv", study.settings.table)
     tables = (baseline_table(study, run_in_memory(study.learner, split, random.standard_normal)) for _ in range(runs))
@@ -53,7 +54,7 @@ def tables(tmp_path_factory):
 
 def test_levels_add_up_to_their_group_and_groups_to_the_total(tables):
     for table in tables:
-        sizes = [cell.value for cell in table.baseline.lines[0].cells]
+        sizes = [cell.value for cell in table.baseline.lines[0].cells]  # the first line holds the groups' sizes
         for name in PREVALENCES:
             # One row per level. Column 0 counts all patients, and each further column counts one group.
             counts = np.array([[cell.value for cell in line.cells] for line in table.columns[name]])
@@ -86,7 +87,7 @@ def test_a_level_that_nobody_has_is_rarely_called_present(tables):
         # A count that may be zero is printed as "0 to N".
         return any(not count.startswith("0 to") for count in counts)
 
-    assert sum(map(has_false_level, tables)) <= 4
+    assert sum(map(has_false_level, tables)) <= 4  # 5 % of the 80 tables
 
 
 def test_forecast_matches_the_margins_and_gives_a_remedy(tables):
@@ -120,12 +121,13 @@ def test_json_output_keeps_the_forecast_warning(tmp_path):
     [(54.3, 12, "54"), (74.42, 0.3, "74.4"), (134, 10, "134"), (54.4, 1, "54.4"), (0, 1e-9, "0"), (2.34, 30, "2.3")],
 )
 def test_rounding_follows_the_margin(value, margin, text):
+    """A value keeps at least two significant digits, and rounding moves it by at most a quarter of its margin."""
     assert format_by_margin(estimate_from_bounds(value, value - margin, value + margin)) == text
 
 
 def test_rounded_count_does_not_exceed_its_group():
     assert format_count(estimate_from_sd(862, 60)) == "860"
-    assert format_count(estimate_from_sd(826, 20), group_size=827) == "827"
+    assert format_count(estimate_from_sd(826, 20), group_size=827) == "827"  # rounding to tens would give 830
 
 
 def test_two_exact_groups_get_standardised_differences(tmp_path):

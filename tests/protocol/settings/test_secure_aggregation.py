@@ -3,6 +3,9 @@
 The threshold `t` is the number of clients whose answers are needed to remove a mask. The lattice is the grid of
 fixed-point numbers to which updates are rounded. Its step is a power of two, and the setting `lattice` is the exponent.
 A *word* is the integer that holds one such number.
+
+By default, `masked_settings` has five clients, a quorum of four, one colluding client, and no differential privacy.
+PRIVATE protects a whole client.
 """
 
 from itertools import combinations, combinations_with_replacement, product
@@ -42,6 +45,7 @@ LOW_ORDER_OR_NON_CANONICAL_KEYS = (
     [(10, 9, 1, 8), (10, 8, 1, 7), (5, 4, 1, 3), (10, 7, 1, 5), (10, 6, 1, 2), (10, 10, 0, 10), (3, 3, 1, 2)],
 )
 def test_number_of_honest_noise_shares(clients: int, quorum: int, colluding: int, expected: int) -> None:
+    """`expected` is the fewest honest clients whose noise is in any sum that the parent can read."""
     t = SecureAggregation(colluding=colluding).best_threshold(clients, quorum)
     assert min_honest_clients(clients, quorum, colluding, t) == expected
 
@@ -84,7 +88,7 @@ def test_noise_share_and_lattice_step() -> None:
     settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE_DP)
     assert count_honest_clients(settings) == 8
     assert threshold(settings) == 8
-    sd_per_honest_client = noise_sd(settings, 1) / 8**0.5  # their 8 variances add up
+    sd_per_honest_client = noise_sd(settings, num_examples=1) / 8**0.5  # their 8 variances add up
     assert noise_share_sd(settings) == pytest.approx(sd_per_honest_client)
     # The default step is the power of two in (σ/128, σ/64], where σ is the standard deviation of one client's noise.
     assert 64 <= noise_share_sd(settings) / fixed_point_of(settings).step < 128
@@ -96,6 +100,7 @@ def test_words_have_64_bits_without_dp() -> None:
 
 
 def test_sum_that_could_overflow_gets_64_bit_words() -> None:
+    # A huge ε means tiny noise and therefore a tiny step, so that an update is a huge number of steps.
     settings = masked_settings(privacy=EXAMPLE_DP | {"epsilon": 1e12})
     assert fixed_point_of(settings).dtype == "U64"
 

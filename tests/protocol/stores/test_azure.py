@@ -41,7 +41,7 @@ def test_racing_block_uploads_do_not_mix(bucket: Bucket) -> None:
 def test_one_of_many_racing_block_uploads_wins(bucket: Bucket) -> None:
     for attempt in range(3):
         key = bucket.key(f"race-{attempt}")
-        data = [racer.to_bytes() * 300_000 for racer in range(10)]
+        data = [racer.to_bytes() * 300_000 for racer in range(10)]  # two blocks each, filled with the racer's number
         winners = contract.race(10, lambda racer, key=key, data=data: contract.stream(bucket.store, key, data[racer]))
         assert len(winners) == 1
         assert bucket.store.read(key) == data[winners[0]]

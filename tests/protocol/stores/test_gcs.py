@@ -45,6 +45,7 @@ def test_emulator_address_is_normalized(change: Callable[[str], str], monkeypatc
     ("events", "is_missing"), [(None, False), (["OBJECT_FINALIZE"], False), (["OBJECT_DELETE"], True)]
 )
 def test_a_trigger_must_cover_new_objects(events, is_missing, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A notification without event types is sent for all of them. OBJECT_FINALIZE is the event for a new object.
     notification = Mock(blob_name_prefix=None, event_types=events)
     with running("gcs") as url:
         store = open_store(url)

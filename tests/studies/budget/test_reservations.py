@@ -46,7 +46,7 @@ def test_the_estimate_is_what_two_concurrent_studies_then_spend():
     assert cost.affordable_rounds == 5
     consortium.approve(second)
     consortium.settle()
-    assert consortium.ending(first) == ("rounds", 3)
+    assert consortium.ending(first) == ("rounds", 3)  # it has completed all three rounds
     assert consortium.ending(second) == ("rounds", 5)
     assert spent(consortium) == pytest.approx(cost.after)
     consortium.assert_clean()
@@ -85,7 +85,7 @@ def test_a_study_of_another_unit_is_paid_by_a_ledger_of_its_own():
     consortium = Consortium()
     consortium.budget = Budget(unit="example", adjacency="add-or-remove", epsilon=1.0, delta=1e-5)
     per_client_budget = Budget(unit="client", adjacency="replace-one", epsilon=9.0, delta=1e-5)
-    settings = consortium.start()
+    settings = consortium.start()  # its unit is "client"
     with pytest.raises(ConsentRefused, match="no budget for that unit"):
         consortium.approve(settings, "alder")
     dataset = dataset_for(consortium.member("alder").client.settings, settings.guarantee)
@@ -94,10 +94,11 @@ def test_a_study_of_another_unit_is_paid_by_a_ledger_of_its_own():
     consortium.approve(settings, other_budget=per_client_budget)
     consortium.settle()
     assert len(consortium.ledger("alder", dataset).charges(settings.sha256)) == 3
-    assert spent(consortium) == 0
+    assert spent(consortium) == 0  # in the ledger for the unit "example"
 
 
 def test_second_budget_for_the_same_unit_is_refused():
+    # `other_budget` pays only for a study of another unit, so the budget of 1 still applies.
     consortium = Consortium(budget=1.0)
     with pytest.raises(BudgetExceeded):
         consortium.approve(consortium.start(), other_budget=consortium.budget.model_copy(update={"epsilon": 99.0}))

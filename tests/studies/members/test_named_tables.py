@@ -7,7 +7,8 @@ condition to cohort.parquet. A study only counts rows, unless `options=""` makes
 `unit="none"`, it has no differential privacy.
 
 `network.count` runs a study and returns its result. `network.charged` and `network.reserved` return the names of the
-studies in a ledger, by default in the ledger "data".
+studies in a ledger, by default in the ledger "data". `network.step` lets the coordinator and then the member poll
+once, which advances a study by one round. `network.edit` replaces text in client.toml.
 """
 
 import shutil
@@ -87,7 +88,7 @@ class TestOffers:
 
     def test_nothing_is_offered_until_the_size_is_confirmed(self, network):
         before = Path("client.toml").read_text()
-        assert "200 rows" in network.run("offer client.toml --table births --data births.csv", status=1)
+        assert "200 rows" in network.run("offer client.toml --table births --data births.csv", status=1)  # no --yes
         assert Path("client.toml").read_text() == before
         assert read_offers(network.bucket, read_members(network.bucket, "one")) == []
 
@@ -161,7 +162,7 @@ class TestOffers:
 
     def test_function_relays_an_offer_only_after_redeployment(self, network):
         network.edit(f'parent = "{network.url}"', f'parent = "{network.url}"\nrelayed = true')
-        deployed_before = network.member()
+        deployed_before = network.member()  # this function keeps the client.toml from before the offer
         assert "Deploy" in network.offer()
         relay.sweep(deployed_before)
         key = str(keys.Offer("one", "hill", "births", 0))
@@ -185,7 +186,7 @@ class TestOffers:
         network.run("check client.toml --study births")
         network.approve("births")
         assert network.count("births") == near(130)
-        assert read_client(Path("client.toml")).file is None
+        assert read_client(Path("client.toml")).file is None  # first.csv has not inherited these declarations
 
     def test_the_review_of_a_study_that_fits_no_table_points_to_offer(self, network):
         network.start("births", target="ventilated")
@@ -285,7 +286,7 @@ class TestApprovals:
         table = approved.review("births")["table"]
         assert len(table["changes"]) == 1
         assert table["can_confirm"] is True
-        approved.run("approve client.toml --study births --confirm-table", status=1)
+        approved.run("approve client.toml --study births --confirm-table", status=1)  # no --yes
         approved.run("approve client.toml --study births --confirm-table --yes")
         approved.step()
         assert len(approved.uploads("births")) == 1
@@ -443,7 +444,7 @@ class TestPersons:
         network.start_births(person="mother_id")
         assert read_settings(network.bucket, "one.births").declared("hill").examples == 100
         network.approve("births")
-        assert network.count("births") == near(65)
+        assert network.count("births") == near(65)  # mothers, not rows
         assert network.charged() == {"one.patients", "one.births"}
 
     @pytest.mark.parametrize("person_option", ["", "--person mother_id"])

@@ -18,7 +18,8 @@ def test_stopped_study_without_dp_is_listed_if_it_had_started(tmp_path, approver
     grove.step()
     run("stop", grove.bucket.url, "--study", "grove.first", "--yes")
     grove.step()
-    details = read_details(grove.bucket, "grove.first", None)
+    details = read_details(grove.bucket, "grove.first", client=None)
     assert details.status.finished == "stopped"
     assert details.status.round <= 1
+    # Each table that was used has one entry, which names its studies without DP.
     assert [table.without_dp for table in sum_spending([details])] == expected

@@ -67,7 +67,7 @@ class Federation:
             client_toml = self.file(client)
             # `state` is a top-level setting, so it goes first. The file's last section is [[agreement]].
             client_toml.write_text(state + client_toml.read_text() + agreement_lines)
-            if self.settings.guarantee:
+            if self.settings.guarantee:  # None without differential privacy
                 run_successfully("privacy", "open", client_toml)
         self.start_output = run_successfully("start", self.folder / "federation.toml", "--parent", self.bucket.url)
 
@@ -78,7 +78,8 @@ class Federation:
         return fedbucket.connect(self.file(client), quiet=True)
 
     def sweep(self):
-        rounds.sweep(rounds.Parent(self.bucket, open_store, time_limit=0), uuid.uuid4().hex)
+        event_id = uuid.uuid4().hex
+        rounds.sweep(rounds.Parent(self.bucket, open_store, time_limit=0), event_id)
 
     def finish_round(self, train=lambda client, weights: shift_weights(weights, 1)):
         """Submit `train(client, weights)` for every client that has not answered, and close the round."""

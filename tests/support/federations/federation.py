@@ -135,6 +135,7 @@ class Federation:
                 if sweeps is not None and sweeps.random() < _RANDOM_SWEEP_PROBABILITY:
                     self.sweep()
                 continue
+            # A sweep is idle if nobody attempts to write to the parent bucket.
             earlier_writes = len(self.parent_bucket.attempts)
             self.sweep()
             if len(self.parent_bucket.attempts) > earlier_writes:
@@ -167,7 +168,8 @@ class Federation:
         elif event.bucket not in self.offline:
             ticket = keys.parse(event.key)
             client = event.bucket  # an inbox is named after its client
-            self._answer(client, getattr(ticket, "round", None), client_rounds.handle, event)
+            round_ = getattr(ticket, "round", None)  # None for a key that names no round
+            self._answer(client, round_, client_rounds.handle, event)
 
     def sweep(self) -> None:
         """Fire the timers of the parent and of every client."""
@@ -193,7 +195,7 @@ class Federation:
         restored = self._bucket(_PARENT)
         for key in sorted(objects, reverse=True):  # so that no object has the version it had
             restored.create(key, objects[key])
-        restored.attempts = self.parent_bucket.attempts
+        restored.attempts = self.parent_bucket.attempts  # so that `uploads` still covers the whole run
         self.parent_bucket = restored
         self.events.clear()
 

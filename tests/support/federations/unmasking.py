@@ -36,6 +36,7 @@ def garble_shares(federation: MaskedFederation, dealer: str, recipients: tuple[s
         members = list(original.members)
         for index, member in enumerate(members):
             if member.client == dealer:
+                # `row` holds the dealer's encrypted shares for this recipient.
                 members[index] = member.model_copy(update={"row": b"\0" * len(member.row)})
         changed = original.model_copy(update={"members": tuple(members)})
         replace_object(federation, keys.UnmaskRequest("orchard", recipient, 0), changed.to_bytes())

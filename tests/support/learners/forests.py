@@ -57,6 +57,6 @@ def fit(table, sites, rounds=8, held_out=None, absent=lambda round_: ()):
         sums = [
             learner.row_sum(round_, state, split) for site, split in enumerate(splits) if site not in absent(round_)
         ]
-        total = Total(sum(sums), noise_sd=0.0) if sums else None
+        total = Total(sum(sums), noise_sd=0.0) if sums else None  # None tells the learner that the round was void
         state = learner.advance(round_, state, total)
     return BoostedTrees.from_state(table, learner.schedule, state), state

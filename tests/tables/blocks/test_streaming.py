@@ -31,6 +31,7 @@ COLUMNS = {
 
 @pytest.fixture
 def scratch(monkeypatch, tmp_path):
+    """Lower the memory limits so that small tables count as large, and return the folder for scratch files."""
     return use_tiny_limits(monkeypatch, tmp_path)
 
 
@@ -94,6 +95,7 @@ def test_persons_are_counted_across_blocks(scratch, tmp_path):
 def test_an_identifier_that_repeats_only_at_the_end_is_found(scratch, tmp_path):
     frame = pd.DataFrame({"household_id": [*range(4000), 7, 7], "patient": [*range(4000), 7, 4001]})
     frame.to_csv(tmp_path / "a.csv", index=False)
+    # Without a person column, each row is a unit. Household 7 has three rows, and patient 7 has two.
     assert find_repeats(tmp_path / "a.csv", None) == [Repeat("household_id", 3), Repeat("patient", 2)]
     # With patients as the unit, the three rows of household 7 belong to only two units: patients 7 and 4001.
     assert find_repeats(tmp_path / "a.csv", "patient") == [Repeat("household_id", 2)]
@@ -131,5 +133,6 @@ def test_files_that_are_large_only_together_share_one_sample(scratch, monkeypatc
     for file in files:
         frame.to_csv(file, index=False)
     sites = Sites(files)
+    # Only `x` exceeds the limit of 1,000 distinct values. The three files' samples of it share that limit.
     assert sum(map(len, sites.values("x"))) <= 1000
     assert not sites.is_sampled("code")

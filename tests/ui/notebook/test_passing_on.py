@@ -43,6 +43,7 @@ def test_private_pickle_holds_no_exact_figure(rows):
     assert len(exact) > 5
     assert stored & exact == set()
     assert stored & {"exact_rows", "exact_curves"} == set()
+    # The second text is from the note that gives the exact number of rows without a site.
     for words in ("exact figures", f"site: {ROWS_WITHOUT_SITE}"):
         assert words in repr(fitted.result_)
         assert words.encode() not in pickle.dumps(fitted)
@@ -51,7 +52,7 @@ def test_private_pickle_holds_no_exact_figure(rows):
     assert loaded.result_.answer == fitted.result_.answer
     assert loaded.result_.privacy == fitted.result_.privacy
     assert fitted.result_.tables.keys() - loaded.result_.tables.keys() == {"comparison", "means"}
-    assert loaded.feature_importances_.tolist() == [1.0]
+    assert loaded.feature_importances_.tolist() == [1.0]  # age is the only input
     assert "AUC" in loaded.result_._repr_html_()
     expected = fitted.predict_proba(rows[[AGE]], sites="north")
     np.testing.assert_array_equal(loaded.predict_proba(rows[[AGE]], sites="north"), expected)

@@ -2,6 +2,7 @@
 
 The member "alder" reads the parent bucket itself. The member "birch" is *relayed*: only its cloud function can reach
 the parent bucket, so its decisions arrive at the next sweep. Each member has a budget of ε = 6.
+By default, `grove.start()` proposes the study "first", which costs ε = 4.
 """
 
 import pytest
@@ -113,7 +114,7 @@ def test_another_unit_gets_a_separate_ledger(grove):
     review = read_json("approve", grove.file("birch"), "--show")
     assert [budget["epsilon_budget"] for budget in review["budgets"]] == [6, 5]
     assert review["cost"]["committed"] == pytest.approx(4, rel=1e-3)
-    assert "--partial" in grove.approve("birch").stderr
+    assert "--partial" in grove.approve("birch").stderr  # a budget of 5 does not pay for two studies at ε = 4
 
 
 def test_a_custom_task_must_be_in_the_deployed_function(grove):
@@ -171,7 +172,7 @@ def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client
     assert len(grove.reservations(client)) == 1
     assert run("withdraw", grove.file(client), "--yes").exit_code == 0
     assert grove.reservations(client) == []
-    grove.sweep("birch")
+    grove.sweep("birch")  # alder's withdrawal needs no sweep
     assert read_decisions(grove.bucket, settings).declined == {client: "withdrawn"}
     assert run("withdraw", grove.file(client), "first", "--yes").exit_code == 0  # withdrawing again is harmless
     # The review explains how to get an approval sheet that records the withdrawal.

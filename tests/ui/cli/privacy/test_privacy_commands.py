@@ -104,7 +104,7 @@ def test_ledger_forecasts_the_cost_of_a_federation(tmp_path: Path, client: Path)
     assert lines[5] == "  all 28   ε = 8.0000: within the budget"
     other = write_settings(tmp_path, "other.toml", FEDERATION.replace("readmission", "triage"))
     lines = run_privacy("ledger", client, "--federation", other).splitlines()
-    assert lines[4].endswith("within the budget")
+    assert lines[4].endswith("within the budget")  # the line for one more round
     total_epsilon = gaussian_epsilon([MULTIPLIER] * 32)  # 2 rounds of readmission and 30 of triage
     assert lines[5] == f"  all 30   ε = {total_epsilon:.4f}: beyond the budget: the site would skip rounds"
     forecast = json.loads(run_privacy("ledger", client, "--federation", other, "--json"))
@@ -142,5 +142,14 @@ def test_json_warns_of_a_weak_guarantee(options):
 
 
 def test_audit_does_not_round_its_confidence_to_certainty():
-    audit = Audited("example", "add-remove", 1e-5, 1.0, 0.999999, canary_bound=None, trained=None, trainings=0)
+    audit = Audited(
+        "example",
+        "add-remove",
+        delta=1e-5,
+        claimed=1.0,
+        confidence=0.999999,
+        canary_bound=None,
+        trained=None,
+        trainings=0,
+    )
     assert "99.9999% confidence" in _describe_audit(audit, trials=100)

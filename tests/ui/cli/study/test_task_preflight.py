@@ -1,4 +1,7 @@
-"""`check` and `approve` run the preflight of `run`, before anything is reserved."""
+"""`check` and `approve` run the preflight of `run`, before anything is reserved.
+
+The preflight is a trial of a study's task on the member's own machine.
+"""
 
 import json
 
@@ -25,6 +28,7 @@ def initial_weights():
 def train(weights, source, config):
     return {"w": weights["w"] + STEP}
 """
+# A NumPy task can protect only a whole client. The members' budgets are per row, so approval needs `--other-budget`.
 PER_CLIENT = PRIVACY | {"unit": "client"}
 
 
@@ -67,7 +71,7 @@ def test_task_is_checked_even_if_the_table_fits(tmp_path):
     grove = propose(tmp_path, source, table=TABLE | {"model": "logistic"})
     report = check(grove)
     assert report["fits"] is False
-    assert report["problems"] == []
+    assert report["problems"] == []  # the table has none
     assert report["preflight"]["outcome"] == "refused"
     assert "class weights" in text(grove.approve("alder"))
     assert grove.reservations("alder") == []
@@ -100,6 +104,7 @@ def test_missing_library_does_not_block_approval(tmp_path):
     source = NUMPY_TASK.replace('    return {"w": weights', '    import only_in_the_function\n    return {"w": weights')
     grove = propose(tmp_path, source, PER_CLIENT)
     report = check(grove)
+    # `check` cannot confirm an untried task. `approve` accepts it, because the deployed function may have the library.
     assert report["fits"] is False
     assert report["preflight"]["outcome"] == "not run"
     result = grove.approve("alder", "--other-budget", "5")
