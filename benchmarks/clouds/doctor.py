@@ -46,7 +46,10 @@ class Fault(NamedTuple):
 
 @contextmanager
 def _toggled_grants(grants: list[Grant], deployment: Deployment) -> Iterator[None]:
-    """Temporarily invert `grants`: revoke a grant if the deployment has it, and otherwise add it."""
+    """Temporarily invert `grants`: revoke a grant if the deployment has it, and otherwise add it.
+
+    A healthy deployment has the grants UPDATES and TICKETS, and lacks DELETES and READS_ALL.
+    """
     deployment.grants.symmetric_difference_update(grants)
     yield
     deployment.grants.symmetric_difference_update(grants)
@@ -207,7 +210,7 @@ def _run_doctor(deployment: Deployment, party: str, wait: int) -> list[str]:
     settings = deployment.folder / f"{party}.toml"
     settings.write_text(tomli_w.dumps(deployment.settings[party].model_dump(mode="json", exclude_none=True)))
     invocation = CliRunner().invoke(fedbucket, ["doctor", str(settings), "--wait", str(wait), "--json"])
-    if not invocation.stdout:
+    if not invocation.stdout:  # the command itself has failed
         return [invocation.stderr or repr(invocation.exception)]
     # "sound" is whether a check passed (None if it was skipped), "came" is the observation, and "todo" is the remedy.
     failed_checks = [check for check in json.loads(invocation.stdout) if check["sound"] is False]

@@ -29,6 +29,7 @@ _PANEL_LAYOUTS = {
     "images, from scratch": (0.0, {"example": (2.6, 0.7)}),
     "texts, an adapter": (0.4, {"example": (2.6, 0.62)}),
 }
+_BASELINE_CSS_CLASS = "third"
 _BASELINE_LABELS = {"pooled": "all data pooled", "no noise": "together, no noise", "alone": "a site alone"}
 _Row = dict[str, Any]  # the accuracies of one study, curve and ε; a baseline's "epsilon" is None
 
@@ -77,7 +78,8 @@ def _panel(
     grid_step_percent = 20 if y_min == 0 else 10
     grid_percents = range(round(100 * y_min), 101, grid_step_percent)
     parts += plot.levels([percent / 100 for percent in grid_percents])
-    parts += plot.marks([(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets])
+    x_ticks = [(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets]  # 0.5 is labelled ".5"
+    parts += plot.marks(x_ticks)
     right = plot.left + plot.width
     bottom = plot.top + plot.height
     parts.append(text("ε", class_="dim strong", x=right + 8, y=bottom + 20))
@@ -91,7 +93,7 @@ def _panel(
 def _baselines(plot: Plot, rows: list[_Row]) -> list[Markup]:
     """Draw each non-private baseline as a horizontal line, with its label to the right of the plot."""
     label_ys = spread_labels([plot.y(row["mean"]) for row in rows], gap=17)
-    parts = [plot.level(row["mean"], "third") for row in rows]
+    parts = [plot.level(row["mean"], _BASELINE_CSS_CLASS) for row in rows]
     right = plot.left + plot.width
     for row, y in zip(rows, label_ys, strict=True):
         label = f"{format_share(row['mean'])} {_BASELINE_LABELS[row['curve']]}"

@@ -49,7 +49,7 @@ def time_sums(federation: Path, table: str) -> float:
 def _run_python(source: Path, folder: Path, *arguments: str) -> str:
     """Run Python in `folder` with the fedbucket package in `source`, and return its output."""
     environment = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
-    command = [sys.executable, "-P", *arguments]
+    command = [sys.executable, "-P", *arguments]  # -P keeps the script's folder off sys.path
     process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     if process.returncode:
         raise click.ClickException(f"{' '.join(arguments)} failed:\n{process.stderr}")
@@ -65,6 +65,7 @@ def main(rows: int, against: str, study: Path | None) -> None:
     if study:  # this is one of the timed subprocesses that are started below
         click.echo(time_sums(study / "federation.toml", "site.csv"))
         return
+    # Imported only here, because the earlier release's subprocess has no `benchmarks` on its PYTHONPATH.
     from benchmarks.tables.reading import write_table
 
     with TemporaryDirectory() as earlier_source, TemporaryDirectory() as scratch:

@@ -49,7 +49,7 @@ def main() -> None:
     training = TRAININGS[name]
     initial_weights = initialize(name)  # also limits torch to one thread
     module = training.model()
-    module.load_state_dict(initial_weights, strict=False)
+    module.load_state_dict(initial_weights, strict=False)  # `initial_weights` has only the trainable tensors
     module.loss = lambda inputs, targets: cross_entropy(module.train()(inputs), targets)  # type: ignore[assignment]
     module.metrics = lambda inputs, targets: {}  # type: ignore[assignment]  # pfl requires this method
     rows = [training.data(client) for client in range(training.clients)]
@@ -62,11 +62,12 @@ def main() -> None:
     evaluation_interval = training.rounds
     validation_clients = 0
     local_epochs = 1
+    batch_size = training.batch or training.rows  # None means full batches
     FederatedAveraging().run(
         NNAlgorithmParams(training.rounds, evaluation_interval, training.clients, validation_clients),
         SimulatedBackend(users, None),
         model,
-        NNTrainHyperParams(training.batch or training.rows, local_epochs, training.learning_rate),
+        NNTrainHyperParams(batch_size, local_epochs, training.learning_rate),
         callbacks=[evaluator],
         send_metrics_to_platform=False,
     )

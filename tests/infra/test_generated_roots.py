@@ -2,6 +2,9 @@
 
 A root is the Terraform root module that these commands generate in a party's folder `cloud`.
 `parties.run(folder, command, status)` runs a command in a party's folder, and asserts its exit status.
+
+A member's *card* is the file that it sends to be admitted. Cards and invitations contain a *Terraform card*, in the
+field `cloud`, which describes the sender's cloud identity and buckets.
 """
 
 import json
@@ -335,15 +338,17 @@ def test_operators_are_kept_across_commands(parties):
     parties.run("operators", f"invite --name renal {AZURE} {LIBRARIES} --operator {first}")
     parties.run("operators", f"invite --name renal {LIBRARIES} --operator {second.upper()}")
     assert variables(parties, "operators")["operators"] == [first, second]
-    assert variables(parties, "genoa")["operators"] == [terraform_stand_in.UUID]
+    assert variables(parties, "genoa")["operators"] == [terraform_stand_in.UUID]  # from the output of its apply
 
 
 def test_a_cancelled_apply_fails_and_writes_no_card(parties):
+    # The stand-in cancels every apply that is not auto-approved.
     assert "failed or was cancelled" in join(parties, "lyon", f"{GCP} --apply", status=1, folder="cancelled")
     assert not parties.card("lyon", "cancelled").exists()
 
 
 def test_existing_terraform_files_are_not_overwritten(parties):
+    # A user may add backend.tf to a root. A main.tf indicates another configuration, so the folder is refused.
     for name, status in (("backend.tf", 0), ("main.tf", 1)):
         root = parties.root / name / "cloud"
         root.mkdir(parents=True)
@@ -383,7 +388,7 @@ def test_removing_a_member_deletes_its_terraform_card(parties):
     parties.run("parent", "admit --remove lyon")
     assert Root(parties.root / "parent/cloud").read_card("lyon") is None
     assert "is not applied yet" in parties.run("parent", "admit --finish", status=1)
-    parties.run("parent", f"admit {parties.card('lyon')}")
+    parties.run("parent", f"admit {parties.card('lyon')}")  # the other tests share `parties`, and need lyon
 
 
 def test_doctor_checks_member_buckets_and_admission(parties):
@@ -442,6 +447,7 @@ def test_terraform_plans_a_generated_root_with_mock_providers(parties, party, tm
 
 
 def test_a_region_that_may_have_cloud_scheduler_is_not_refused(caplog):
+    # Only europe-north1 is known to lack Cloud Scheduler. Any other unlisted region causes just a warning.
     require_scheduler("europe-west9")
     assert "--timer-region" in caplog.text
 

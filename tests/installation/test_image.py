@@ -31,7 +31,7 @@ class Image:
 
     Attributes:
         context: the build context.
-        index: the build argument TORCH_INDEX.
+        index: the build argument TORCH_INDEX. It need not exist, because pip uses it only as an extra index.
         folder: the current WORKDIR.
     """
 
@@ -116,8 +116,8 @@ def test_image_prints_help_and_answers_a_round(install, tmp_path: Path) -> None:
         (context / folder / "task.py").write_text(f"import {library}\n")
         (context / folder / "requirements.txt").write_text(library)
     image = Image(tmp_path / "image", context, (tmp_path / "no-index").as_uri(), folder=tmp_path)
-    image.build(install(""))
-    image.run("python", "tasks/second/task.py")
+    image.build(install(""))  # "": fedbucket without extras
+    image.run("python", "tasks/second/task.py")  # the image merges cloud/tasks into tasks
     assert "Usage: fedbucket client job" in image.run(*image.entry_point, "--help")
     settings = machine.toml.read_text().replace('"own.npz"', f'"{tmp_path}/own.npz"')
     output = image.run(*image.entry_point, FEDBUCKET_CLIENT=settings)

@@ -89,6 +89,7 @@ def test_shared_errors_do_not_widen_the_interval(classifier_task: Task):
 
 
 def test_agreement_on_few_rows_leaves_a_wide_interval(classifier_task: Task):
+    """Unlike other metrics, accuracy gets extra variance, as if the models had disagreed on one more row."""
     targets = torch.arange(10) % 3
     gain = accuracy_gain(classifier_task, targets, targets, targets)
     assert gain.high is not None
@@ -116,7 +117,7 @@ def test_metric_undefined_on_a_subset_has_no_interval(tmp_path: Path):
     auc_task = task(tmp_path, AUC)
     scores = score_answers(auc_task, torch.tensor([0, 0, 1]), torch.tensor([0, 0, 1]))
     assert scores.metrics == {"auc": 1.0}
-    assert scores.partial == ()
+    assert scores.partial == ()  # leaving out the last row leaves one class, for which the AUC raises
 
 
 def test_the_mean_of_several_models_keeps_the_rows_paired(classifier_task: Task):
@@ -143,7 +144,7 @@ def test_lower_error_is_a_gain():
 def test_constant_classifier_uses_the_training_majority(classifier_task: Task):
     training_rows = TensorDataset(torch.zeros(5, 2), torch.tensor([2, 2, 0, 1, 2]))
     test_rows = TensorDataset(torch.zeros(4, 2), torch.tensor([0, 0, 0, 2]))
-    scores = score_constant(classifier_task, classifier_task.model(0), training_rows, test_rows)
+    scores = score_constant(classifier_task, classifier_task.model(seed=0), training_rows, test_rows)
     assert scores.answer == "majority class"
     assert scores.metrics == {"accuracy": 0.25}
     assert scores.rows == 4
@@ -152,7 +153,7 @@ def test_constant_classifier_uses_the_training_majority(classifier_task: Task):
 def test_constant_regressor_predicts_the_mean(tmp_path: Path):
     regression_task = task(tmp_path, REGRESSION)
     rows = TensorDataset(torch.zeros(4, 1), torch.tensor([1.0, 2.0, 3.0, 6.0]))
-    scores = score_constant(regression_task, regression_task.model(0), rows, rows)
+    scores = score_constant(regression_task, regression_task.model(seed=0), rows, rows)
     assert scores.answer == "mean"
     assert scores.metrics == pytest.approx({"mae": 1.5, "r2": 0.0})
 

@@ -114,13 +114,14 @@ def test_excluded_client_neither_trains_nor_pays(
     # Cedar uploads, but does not help to unmask.
     federation.overrides["cedar", 0] = lambda: client_rounds.train(federation.client("cedar"), "orchard", 0)
     federation.overrides["alder", 0] = lambda: upload_or_accuse_birch(federation)
+    # In round 1, birch polls as `fedbucket client run` does. `alone` means that it has no other process.
     federation.overrides["birch", 1] = lambda: Participation(federation.client("birch"), alone=True).poll()
     caplog.set_level(logging.INFO)
     federation.run()
     assert "skipped: this site is excluded" in caplog.text
     assert federation.summary(1).averaged == ("alder", "cedar", "doug", "elm")
     assert federation.summary(1).rejected == {"birch": "disputed"}
-    assert federation.learners["birch"].calls == [0]
+    assert federation.learners["birch"].calls == [0]  # the rounds in which birch trained
     birch = federation.client("birch")
     assert [charge.round for charge in Ledger(birch.state, birch.settings.dataset).charges(settings.sha256)] == [0]
     assert (

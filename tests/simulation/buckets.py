@@ -44,7 +44,7 @@ class Bucket(MemoryStore):
         attempts: all attempts to create an object, successful or not, in order.
         first: the first creation of each key, in order.
         known: the content of every object that the bucket has ever held, by digest.
-        created_twice: keys that were written more than once.
+        created_twice: keys that were created a second time, although they are not in `tampered`.
         tampered: keys that were replaced or removed, which no party has permission to do.
         seen: the task, the key and the content of each successful `stat`.
         listed: the steps at which each (task, prefix) listing was made.
@@ -72,7 +72,7 @@ class Bucket(MemoryStore):
         event_id = scheduler.current.event_id if scheduler.current else ""
         attempt = Creation(key, digest, bytes(data), self._task_name, event_id, scheduler.step, scheduler.now)
         self.attempts.append(attempt)
-        version = super().create(key, data)
+        version = super().create(key, data)  # raises if the key exists
         self.known[digest] = attempt.data
         if key not in self.first:
             self.first[key] = attempt

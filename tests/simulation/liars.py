@@ -93,7 +93,8 @@ class ByzantineParties:
         """Decide at random whether a client answers the request for its shares with one of `_ANSWER_FAULTS`."""
         world = self._world
         name = f"{client}, asked for its shares in round {round_},"
-        kind = world.choices.maybe_choose(name, world.scenario.behaviour, _ANSWER_FAULTS)
+        fault_probability = world.scenario.behaviour
+        kind = world.choices.maybe_choose(name, fault_probability, _ANSWER_FAULTS)
         if kind is not None:
             world.external.by_hand.add((client, round_))  # this answer does not come from the client's own functions
             delay = _LATE if kind == _LATE_ANSWER else 0.0
@@ -106,7 +107,8 @@ class ByzantineParties:
         """
         world = self._world
         name = f"the parent shows {client} in round {round_}"
-        kind = world.choices.maybe_choose(name, world.scenario.asking, _FORGERIES)
+        forgery_probability = world.scenario.asking
+        kind = world.choices.maybe_choose(name, forgery_probability, _FORGERIES)
         if kind is not None:
             self._planned_forgeries[client, round_] = kind
             if kind == SMALLER_FIRST:
@@ -116,7 +118,8 @@ class ByzantineParties:
     def ask_again(self, client: str, round_: int) -> None:
         """Let the parent ask for the second cohort, as soon as the client has answered for the first."""
         kind = self._planned_forgeries.pop((client, round_), None)
-        if kind is not None and not self._world.faults.quiet:
+        have_faults_ended = self._world.faults.quiet
+        if kind is not None and not have_faults_ended:
             self._show_second_cohort(client, round_, kind)
 
     def _request(self, client: str, round_: int) -> UnmaskRequest:
@@ -137,6 +140,7 @@ class ByzantineParties:
             # None in place of a dealer's shares is a complaint about that dealer.
             answer = honest_answer.model_copy(update={"shares": dict.fromkeys(honest_answer.shares)})
         data = b"no answer at all" if kind == _MALFORMED_ANSWER else answer.to_bytes()
+        # A late answer has correct shares, and the parent cannot tell a false complaint from a true one.
         if kind not in (_LATE_ANSWER, _FALSE_COMPLAINTS):
             self.invalid_answers.add(sha256(data))
         self._world.external.upload(str(keys.UnmaskAnswer(self._name, client, round_)), data)
@@ -152,6 +156,7 @@ class ByzantineParties:
             world.external.restore(str(keys.UnmaskRequest(self._name, client, round_)))
         else:
             self._forge_request(client, round_, all_but=client)
+        # Hide the first answer for a while, so that the request looks unanswered to the client.
         world.parent.lose(answer_key)
         world.act(f"{answer_key} is restored", _RESTORED_AFTER, partial(world.external.restore, answer_key))
         if client in world.inboxes:

@@ -77,6 +77,7 @@ def test_failing_schedule_shrinks_to_a_minimal_one():
         smallest = shrink(failed)
         assert smallest.law == failed.law
         assert len(smallest.departures) <= 10
+        # The schedule is minimal: without any one of its departures, it no longer violates this law.
         for name in smallest.departures:
             subset = {other: option for other, option in smallest.departures.items() if other != name}
             assert run(failed.seed, subset).law != failed.law, f"{name} does not matter"

@@ -1,4 +1,9 @@
-"""Under DP, metrics are noised and charged to the ledger, shared openly if both sides agree, or not shared."""
+"""Under DP, metrics are noised and charged to the ledger, shared openly if both sides agree, or not shared.
+
+The mechanisms "example" and "client" are named after the unit that they protect. `federation.train()` runs round 0 at
+the client alder. `federation.change` is applied to each new instance of a client, and assigning it replaces any earlier
+change, including a stubbed training. `outcome` returns the parent's rejection code and its verdict on an update.
+"""
 
 import json
 import math
@@ -198,9 +203,9 @@ ONE_OUTPUT = """
 def model():
     return torch.nn.Linear(2, 1)
 
-train_data = data
+original_data = data
 def data(source, split):
-    rows = train_data(source, split)
+    rows = original_data(source, split)
     return TensorDataset(rows.tensors[0], (rows.tensors[1] == 0).float().unsqueeze(1))
 
 def loss(output, target):
@@ -218,9 +223,9 @@ class Twice(torch.nn.Module):
 def model():
     return Twice()
 
-train_data = data
+original_data = data
 def data(source, split):
-    rows = train_data(source, split)
+    rows = original_data(source, split)
     return TensorDataset(rows.tensors[0], rows.tensors[1].unsqueeze(1).repeat(1, 2))
 """
 NO_CLASSES = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 1), torch.nn.Flatten(0))"
@@ -246,10 +251,10 @@ def test_unsupported_outputs_are_refused_before_a_charge(tmp_path: Path, task_co
 @every_mechanism
 def test_unshared_metrics_are_not_computed(tmp_path: Path, mechanism: str):
     fails_on_evaluation = """
-    train_data = data
+    original_data = data
     def data(source, split):
         assert split == "train", "the model must not be evaluated"
-        return train_data(source, split)
+        return original_data(source, split)
     def metrics(output, target):
         raise AssertionError("the model must not be evaluated")
     """

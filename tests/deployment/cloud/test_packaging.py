@@ -175,7 +175,7 @@ def test_bundled_libraries_are_trimmed_and_size_reported(tmp_path: Path) -> None
         tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *NEEDED_FILES, *UNNEEDED_FILES))
     )
     with ZipFile(tmp_path / "azure-client.zip") as content:
-        bundled = {name for name in content.namelist() if name.startswith(".")}
+        bundled = {name for name in content.namelist() if name.startswith(".")}  # under .python_packages
         size = sum(file.file_size for file in content.infolist())
     assert bundled == {f".python_packages/lib/site-packages/{name}" for name in NEEDED_FILES}
     assert 4 * 10**6 < size < 9 * 10**6, "expected four needed files of 1 MB each, and about 4 MB of our own source"
@@ -286,6 +286,7 @@ def test_parent_package_runs_in_a_clean_environment(cloud: str, version: str, tm
     folder = unpacked(cloud, "parent", tmp_path)
     python = create_environment(find_interpreter(version), tmp_path / "venv", folder / "requirements.txt", cloud)
     parent, _ = start_federation(tmp_path / "bucket")
+    # The only client withdraws, which lets the parent close the round without any training.
     withdrawal = Withdrawal(federation="trial", round=0, client="hospital-a")
     parent.create(str(keys.Answer("trial", "hospital-a", 0, withdrawn=True)), withdrawal.to_bytes())
     log = fire_timer(cloud, folder, {"FEDBUCKET_PARENT": f'bucket = "{parent.url}"'}, python, tmp_path / "log")

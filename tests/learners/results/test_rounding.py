@@ -71,6 +71,7 @@ def test_rounding_error_is_within_half_the_interval(value, relative_margin, form
     ],
 )
 def test_counts_are_rounded_and_small_exact_counts_marked(count, expected):
+    """The margin is that of a 95% interval. "†" marks an exact count from 1 to 4, which could identify someone."""
     assert plain(rounding.format_count(count, with_margin=True)) == expected
 
 

@@ -179,7 +179,7 @@ def test_consortium_validates_and_counts_at_a_new_member(tmp_path):
     counts = ("--statistics", "--counts", "--per-site")
     assert DISCLOSURE in text(run("start", "--from", "first", "--name", "size", *counts, *options))
     for name in ("first-validation", "size"):
-        consortium.sweep("birch")
+        consortium.sweep("birch")  # birch learns of a study only through its cloud function
         for client in ("alder", "birch", "cedar"):
             assert "Results are per site" in text(consortium.approve(client, "--study", name))
         consortium.step(5)
@@ -195,6 +195,7 @@ def test_consortium_validates_and_counts_at_a_new_member(tmp_path):
 def test_inclusion_criteria_carry_over_unless_replaced(frames):
     run_exact_study("fitted", "--model", "glm", "--include", "age >= 50")
     pooled = pd.concat(frames.values())
+    # A new criterion replaces the model's criterion on the same column, and is added to the others.
     expected = {
         "same": ((), pooled.age >= 50),
         "narrower": (("--include", "ward = b"), (pooled.age >= 50) & (pooled.ward == "b")),
@@ -224,12 +225,14 @@ def test_a_model_of_mostly_zero_costs_is_validated_with_a_range(frames, tmp_path
 
 @pytest.mark.lengthy
 def test_a_private_validation_warns_of_clipped_errors(frames):
+    # The age serves as a very poor prediction of `days`, so the errors are large.
     run("new", "check", "--validate-column", "age", "--target", "days", "--from", "east.csv", "north.csv", "west.csv")
     assert "were clipped at" in text(run("run", "check/federation.toml", "--simulate"))
 
 
 @pytest.mark.lengthy
 def test_methods_claim_no_exclusion_if_the_model_requires_no_input(frames):
+    # The default additive model also scores a row whose age is missing.
     run_exact_study("fit", "--target", "ill", "--input", "age")
     run("new", "check", "--validate", "fit", "--from", "east.csv", "north.csv", "west.csv")
     run("run", "check/federation.toml", "--simulate")

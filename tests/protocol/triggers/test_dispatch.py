@@ -59,7 +59,7 @@ def steps() -> dict[Any, Any]:
 
 def side(handle: Callable[[ObjectCreated], None] = lambda _: None, client: str | None = None) -> Callable[[], Side]:
     """Return a function that opens one party's handlers: a client's, or the parent's if `client` is None."""
-    return lambda: Side(client, "gs://parent", handle, lambda _: None)
+    return lambda: Side(client, bucket="gs://parent", handle=handle, sweep=lambda _: None)
 
 
 def fail(error: Exception) -> Callable[[ObjectCreated], None]:
@@ -90,6 +90,7 @@ def test_handled_event_is_logged_with_its_context(lines: Any) -> None:
 
 
 def test_handlers_log_lines_include_the_step(lines: Any) -> None:
+    # In these tests, a client's inbox is also the bucket "parent" (see `side`).
     ticket = ObjectCreated("parent", "readmission/inbox/000003.json", "event-2", "1")
 
     def log_warning(_: ObjectCreated) -> None:
@@ -172,7 +173,7 @@ def test_an_object_in_another_bucket_is_not_handled(lines: Any) -> None:
         raise AssertionError("handled")
 
     on_object("gs", lambda: [ObjectCreated("other", UPDATE.key, "event")], steps, side(never))
-    on_object("az", lambda: [UPDATE], steps, side(never))
+    on_object("az", lambda: [UPDATE], steps, side(never))  # the right name, but in another cloud
     # Each event logs an error, and then the end of its step.
     assert [line["severity"] for line in lines()] == ["ERROR", "INFO"] * 2
 
@@ -205,7 +206,7 @@ def test_each_sweep_has_its_own_id_and_raises_failures(lines: Any) -> None:
             raise ExceptionGroup("sweep", [StoreUnavailable("no answer"), inner])
 
     def open_side() -> Side:
-        return Side("hospital-a", None, lambda _: None, sweep)
+        return Side(client="hospital-a", bucket=None, handle=lambda _: None, sweep=sweep)
 
     on_timer(open_side)
     on_timer(open_side)
@@ -227,7 +228,7 @@ def test_sweep_with_only_pauses_counts_as_paused(lines: Any) -> None:
         def fail(_: str) -> None:
             raise ExceptionGroup("sweep", errors)
 
-        return lambda: Side(None, None, lambda _: None, fail)
+        return lambda: Side(client=None, bucket=None, handle=lambda _: None, sweep=fail)
 
     with pytest.raises(TrainingPaused, match="round 3 of one; round 3 of one"):
         on_timer(sweep(paused, paused))

@@ -1,4 +1,8 @@
-"""Secure aggregation on the report page: who was masked, who unmasked the sum, any faults, and both values of ε."""
+"""Secure aggregation on the report page: who was masked, who unmasked the sum, any faults, and both values of ε.
+
+`masked()` is a made-up run of five sites, with faults in rounds 2 and 4. It promises ε = 2, of which 1.999 is spent.
+If secure aggregation fails, these figures are 4.1234 (shown as 4.2) and 4.1.
+"""
 
 import json
 

@@ -1,4 +1,7 @@
-"""Heartbeats: when they are sent, what they contain, and how the parent treats a silent member."""
+"""Heartbeats: when they are sent, what they contain, and how the parent treats a silent member.
+
+A heartbeat is a small object that each running party writes to the parent bucket once per hour.
+"""
 
 import json
 import os
@@ -31,6 +34,7 @@ def heartbeats(store, client, consortium=NAME):
 
 
 def opening(consortium, settings):
+    """Return the parent's decision on starting a study, or None while the study waits."""
     return find(consortium.bucket, str(keys.Opening(settings.name)), Opening)
 
 
@@ -147,7 +151,7 @@ def test_a_heartbeat_that_is_denied_does_not_fail_the_sweep():
 def test_a_damaged_or_extended_heartbeat_still_counts(content, version):
     consortium = Consortium([FIRST])
     consortium.bucket.create(keys.heartbeat(keys.heartbeats(NAME, FIRST), day=0, number=0), content)
-    assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(0, version)
+    assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(last_seen=0, version=version)
 
 
 @pytest.mark.parametrize("sections", [{}, MASKED])
@@ -157,10 +161,10 @@ def test_study_waits_for_a_needed_silent_member_at_no_cost(sections):
     approve_then_stop(consortium, settings, FIRST)
     assert opening(consortium, settings) is None
     assert not any(consortium.charged_rounds(settings).values())
-    status = status_of(consortium.bucket, settings.name, None)
+    status = status_of(consortium.bucket, settings.name, run=None)
     assert status.blocking.awaited == "heartbeat"
     assert status.blocking.clients == [FIRST]
-    assert status.parent_due is None
+    assert status.parent_due is None  # the parent has no step to take
     consortium.offline.clear()
     consortium.settle()
     assert consortium.ending(settings) == ("rounds", settings.rounds)
@@ -205,8 +209,8 @@ def test_a_member_sees_only_its_own_heartbeats_and_the_parents():
     settings = consortium.start()
     consortium.settle()
     liveness = read_liveness(parent_bucket_of_client(consortium.bucket, FIRST, NAME), settings)
-    assert liveness.members == {FIRST: Presence(0, fedbucket.__version__)}
-    assert liveness.parent == Presence(0, fedbucket.__version__)
+    assert liveness.members == {FIRST: Presence(last_seen=0, version=fedbucket.__version__)}
+    assert liveness.parent == Presence(last_seen=0, version=fedbucket.__version__)
 
 
 @pytest.fixture
@@ -260,7 +264,7 @@ def test_excluded_member_of_unknown_version_still_prompts(parties):
     assert "version of basel is unknown" in parties.parent(f"{start} --name first")
     # An upload without any heartbeat suggests version 0.2.0, which sends no heartbeats.
     parties.store.create(str(keys.Answer("cardio.first", "basel", 0, withdrawn=False)), b"")
-    assert "basel may still run 0.2.0" in parties.parent(start, status=1)
+    assert "basel may still run 0.2.0" in parties.parent(start, status=1)  # it would need --yes
     parties.run("basel", "client run client.toml --once")
     assert "0.2.0" not in parties.parent(start)
 
@@ -282,6 +286,7 @@ def test_old_format_study_warns_once_a_newer_one_exists(parties):
 @pytest.mark.parametrize("options", ["", "--study readmission --keep 1"])
 def test_prune_keeps_only_each_partys_newest_heartbeat(parties, options):
     parties.parent("start federation.toml --purpose why")
+    # Lyon has one heartbeat, and sends three more, because each backdating makes the next one due.
     for _ in range(3):
         parties.run("lyon", "client run client.toml --once")
         backdate_heartbeats(parties, "lyon", 2 * DAY)

@@ -53,4 +53,4 @@ def compute_step(federation, call, rows, weights=None):
         assignment = replace(assignment, model=layout.dump(weights, {}))
     # Return the result of the training, instead of adding noise to it and uploading it.
     round_.connection.submit_step = lambda _round, learn, _metrics: learn(assignment)
-    return answer(round_, call, rows).difference["weight"][0]
+    return answer(round_, call, rows).difference["weight"][0]  # the weight matrix has one row

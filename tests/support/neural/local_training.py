@@ -17,7 +17,7 @@ def forbid_noise(count: int) -> Any:
 def make_local_training(folder: Path, settings: FederationSettings, client: str = "birch") -> LocalTraining:
     """Return a client's training on the file own.npz. The training fails if it draws any noise."""
     site_settings = client_settings(client, settings).model_copy(update={"data": "own.npz"})
-    return LocalTraining(site_settings, folder, forbid_noise, forbid_noise)
+    return LocalTraining(site_settings, folder, normals=forbid_noise, uniforms=forbid_noise)
 
 
 def make_assignment(settings: FederationSettings, model: bytes) -> Assignment:

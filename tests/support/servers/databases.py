@@ -52,7 +52,7 @@ class ScratchDatabase:
             return cls(dialect, SERVERS[dialect]().create_database())
         if dialect == "duckdb":
             duckdb.connect(path).close()
-        path.touch()
+        path.touch()  # for SQLite, an empty file is a valid database
         return cls(dialect, str(path))
 
     @property
@@ -67,7 +67,7 @@ class ScratchDatabase:
     def execute(self, script: str) -> None:
         if self.dialect == "mariadb":
             mariadb().execute(script, self.name)
-        elif self.dialect in SERVERS:
+        elif self.dialect in SERVERS:  # PostgreSQL, with either driver
             with postgres().connect(self.name) as connection:
                 connection.execute(script)
         elif self.dialect == "duckdb":

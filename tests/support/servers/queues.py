@@ -63,6 +63,7 @@ def queue(log: Path) -> Iterator[Queue]:
     port = free_port()
     account = emulation.ACCOUNT
     flags = ("--queuePort", str(port), "--disableTelemetry", "--skipApiVersionCheck", "--inMemoryPersistence")
+    # TELLING_AZURITE is a launcher script, which ends the server when this process ends.
     command = ["node", str(processes.TELLING_AZURITE), str(blob_server.parents[1] / "queue/main.js"), *flags]
     # The connection string only supplies the credential. Nothing listens at its blob endpoint.
     connection_string = f"AccountName={account};AccountKey={_KEY};BlobEndpoint=http://127.0.0.1:1/{account}"

@@ -9,7 +9,7 @@ _CREATING = ("create", "begin", "write", "commit")  # the last three are the sta
 
 
 def restrict_access(store: Store, read: tuple[str, ...], create: tuple[str, ...]) -> Store:
-    """Allow reading and listing only under the prefixes in `read`, and writing only under those in `create`."""
+    """Allow creating objects only under the prefixes in `create`, and every other call only under those in `read`."""
 
     def before(call: str) -> int:
         method, _, key = call.partition(" ")

@@ -102,6 +102,7 @@ class Network:
         return json.loads(CliRunner().invoke(main, f"approve client.toml --study {name} --show --json".split()).stdout)
 
     def member(self):
+        """Return the member as a newly started process would see it, with the current client.toml."""
         folder = Path.cwd()
         client = deployed(read_client(folder / "client.toml"), folder, folder / "cache", "test", is_function=False)
         return member_of(client, folder, "test")
@@ -117,7 +118,7 @@ class Network:
             CliRunner().invoke(main, ["client", "run", "client.toml", "--once"], catch_exceptions=False)
 
     def count(self, name, consortium="one"):
-        """Finish a study of counts, and return the noised number of eligible rows or persons."""
+        """Finish a study of counts, and return the number of eligible rows or persons, which is noised under DP."""
         self.step(3)
         self.run(f"statistics --parent {self.url} --study {consortium}.{name} --out {name}")
         _header, first_row, *_ = Path(name, "eligible.csv").read_text().splitlines()

@@ -1,4 +1,8 @@
-"""`fedbucket.new`, from a data frame to a result."""
+"""`fedbucket.new`, from a data frame to a result.
+
+Two fixtures come from conftest.py. `frame` has 900 patients, with the columns age, treated, died and hospital (São
+Paulo, St. Mary's or Zürich). `scratch` is the folder for temporary files.
+"""
 
 import gc
 import io
@@ -151,7 +155,7 @@ def test_every_cli_option_is_a_documented_argument(frame):
     names = set()
     for request in list_request_classes():
         names.update(list_options(request))
-    names.discard("inputs")
+    names.discard("inputs")  # `new` declares this argument itself, outside ModelOptions
     assert names == ModelOptions.__annotations__.keys()
     reference = (ROOT / "docs/reference/api.md").read_text()
     assert [name for name in names if f"`{name}`" not in reference] == []
@@ -234,6 +238,7 @@ def test_a_model_scores_typed_columns_as_it_was_fitted_on_them(frame):
 
 def test_plot_table_does_not_clash_with_an_export(frame):
     tables = fedbucket.new(frame, model="glm", main_input="treated", per_site=True, **EXACT).run().result.tables
+    # The exported table of coefficients has the name "by-site", so the plot's table of ratios gets a suffix.
     plotted = tables["by-site-plot"].frame()
     exported = tables["by-site"].frame()
     site_odds_ratios = list(np.exp(exported.estimate))
@@ -249,7 +254,7 @@ def test_the_comparison_has_its_gains_and_means_as_numbers(frame):
     assert list(alone.gain) == pytest.approx(list(federated.value - alone.value))
     mean = tables["means"].frame().set_index(["metric", "model"]).value["auc", "federated"]
     assert mean == pytest.approx(np.average(federated.value, weights=federated.rows))
-    assert tables["gain-by-site-2"].frame().caption[0] == "Log loss at each site"
+    assert tables["gain-by-site-2"].frame().caption[0] == "Log loss at each site"  # "-2" marks the second metric
 
 
 def test_notices_name_sites_instead_of_temporary_files(frame):

@@ -36,6 +36,7 @@ def classifier():
 def test_cross_validation_scores_each_row_at_its_site(has_scorer):
     model = make_pipeline(fedbucket.FederatedRegressor())
     scoring = fedbucket.SiteScorer("r2") if has_scorer else None
+    # The site explains about 70 % of the variance of VALUES, so a score that ignored the sites would be far lower.
     fold = (np.arange(1000), np.arange(1000, 1500))
     with sklearn.config_context(enable_metadata_routing=True):
         assert cross_val_score(model, X, VALUES, params={"sites": SITES}, scoring=scoring, cv=[fold]) > 0.85
@@ -58,7 +59,7 @@ def test_effects_are_frames_without_impossible_levels(classifier):
     effects = tables["effects"].frame().set_index("column")
     slope, _intercept = np.polyfit(effects.value["rate"], effects.effect["rate"], deg=1)
     assert slope == pytest.approx(1, abs=0.25)  # in LOANS, each unit of the rate adds 1 to the log odds
-    assert effects.level["kind"].tolist() == ["car", "home"]
+    assert effects.level["kind"].tolist() == ["car", "home"]  # the inclusion criterion rules out "boat"
 
 
 def test_personalising_returns_a_copy_without_privacy(classifier):

@@ -1,6 +1,7 @@
 """The ranks of a torchrun job: refused launches and studies, timeouts, and the division of work.
 
-A rank is one process. Each rank sums the gradients of one span, which is a range of consecutive slots.
+A rank is one process. Each rank sums the gradients of one span, which is a range of consecutive slots. A slot is a
+row's position in a batch.
 """
 
 import time
@@ -32,9 +33,10 @@ def test_every_slot_is_in_one_span_of_whole_micro_batches():
 
 
 def test_several_machines_need_a_trusted_network():
-    launch = Launch(rank=0, size=4, local_rank=0, local_size=2)
+    launch = Launch(rank=0, size=4, local_rank=0, local_size=2)  # only two of the four ranks are on this machine
     with pytest.raises(SettingsError, match="trusted_network = true"):
         choose_rendezvous(launch, Torchrun(), {"MASTER_ADDR": "127.0.0.1"})
+    # None means that the ranks meet through torchrun's own store, instead of a file.
     assert choose_rendezvous(launch, Torchrun(trusted_network=True), {}) is None
 
 

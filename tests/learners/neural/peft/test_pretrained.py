@@ -63,7 +63,7 @@ def export(task, module, folder, metadata=None):
 
 def test_private_adapter_loads_in_peft_and_in_a_federation(tmp_path):
     task = write_task(tmp_path)
-    settings = study("dp-sgd", 32, rounds=1)
+    settings = study("dp-sgd", examples=32, rounds=1)
     trained = train_rounds(task, settings).eval()
     adapter = export(task, trained, tmp_path)
     tokens = torch.tensor([[1, 3, 4]])
@@ -78,7 +78,7 @@ def test_private_adapter_loads_in_peft_and_in_a_federation(tmp_path):
     with pytest.raises(TaskError, match=r"lora_alpha is 8, model\(\) has 4"):
         first_model_of(write_task(tmp_path, alpha=4), settings, adapter)
     with pytest.raises(InvalidTensorFile, match="--task"):
-        given_model(adapter, settings)
+        given_model(adapter, settings)  # loads the weights without a task
 
 
 def test_a_head_beside_the_adapter_is_exported_and_loaded_too(tmp_path):
@@ -92,13 +92,13 @@ def test_a_head_beside_the_adapter_is_exported_and_loaded_too(tmp_path):
 def test_personalised_adapter_starts_no_private_federation(tmp_path):
     task = write_task(tmp_path)
     export(task, task.model(seed=5), tmp_path)  # leaves files with ordinary permissions, which the next export replaces
-    adapter = export(task, task.model(seed=5), tmp_path, {PERSONALIZED: "a"})
+    adapter = export(task, task.model(seed=5), tmp_path, {PERSONALIZED: "a"})  # personalised for the site "a"
     permissions = {path.stat().st_mode & 0o777 for path in adapter.iterdir()}
     assert permissions == {0o600}
     peft.PeftModel.from_pretrained(task.module.base(), adapter)
     for source in (adapter, adapter / "adapter_model.safetensors"):
         with pytest.raises(InvalidTensorFile, match="personalised"):
-            first_model_of(task, study("dp-sgd", 32), source)
+            first_model_of(task, study("dp-sgd", examples=32), source)
     assert first_model_of(task, study("none"), adapter)
 
 
@@ -128,11 +128,12 @@ def images(*_):
 
 @pytest.mark.parametrize("privacy", ["none", "example"])
 def test_a_resnet_with_frozen_batch_norms_trains(privacy):
-    settings = study(privacy, 32, rounds=12, learning_rate=0.2)
+    settings = study(privacy, examples=32, rounds=12, learning_rate=0.2)
     assert final_metrics(make_task(model=resnet, data=images), settings)["accuracy"] == 1
 
 
 def test_buffers_are_listed_only_for_a_server_optimizer():
+    """A server optimizer, such as FedAvgM's momentum, must know the buffers, because it only averages them."""
     task = make_task(model=resnet, data=images)
     plain = study("none")
     momentum = FederationSettings.model_validate_json(

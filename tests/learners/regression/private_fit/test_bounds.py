@@ -1,7 +1,7 @@
 """One row moves every sum of a private regression by at most 1, whatever global model the coordinator publishes.
 
 `measure_sensitivities` searches for a violation. In each round, it adds a row under the honest model and under `probes`
-hostile models. A number in a table's name is the version of the fitting method.
+hostile models. A number in a table's name is the version of the fitting method, which is 1 by default.
 """
 
 from dataclasses import replace
@@ -59,11 +59,13 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 
 @pytest.mark.parametrize("name", ["binomial", "gaussian", "poisson"])
 def test_search_detects_weights_that_ignore_the_response(name, monkeypatch):
+    # Plant a bug: the bound on the residuals is far too small, so the rows are not scaled down enough.
     monkeypatch.setattr(PrivateSums, "largest_residual", lambda _, mean: np.full(len(mean), 0.01))
     assert measure_sensitivities(learner_of(name), probes=6).max() > 1.2
 
 
 def test_search_detects_unbounded_information(monkeypatch):
+    # Plant a bug: each row's information matrix seems to have size 0, so it is never clipped.
     monkeypatch.setattr(_Rows, "traces", lambda rows: np.zeros(len(rows.weights)))
     assert measure_sensitivities(learner_of("gaussian 2"), probes=6).max() > 1.2
 
@@ -82,8 +84,8 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
             rows = generate_rows(TABLES[name], len(persons), generator, extreme=generator.choice([0, 0.1]))
             rows = replace(rows, persons=persons, weights=person_weights(persons))
             others = rows.take(persons != 0)
-            with_person = learner.row_sum(round_, state, Split(rows, rows))
-            without = learner.row_sum(round_, state, Split(others, others))
+            with_person = learner.row_sum(round_, state, Split(rows, held_out=rows))
+            without = learner.row_sum(round_, state, Split(others, held_out=others))
             moves.append(np.linalg.norm(with_person - without))
     assert 0.9 < np.max(moves) <= 1
 

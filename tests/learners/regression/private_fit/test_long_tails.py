@@ -1,6 +1,9 @@
 """With version 3 of a private regression, intervals contain the pooled estimate even if the outcome has a long tail.
 
 The version is the setting `table.glm.version`, which selects the fitting method.
+
+`measure_coverage` repeats a study with new noise. A term's coverage is the share of its intervals that contain the
+pooled estimate. NOISE is the standard deviation of three sites' total noise at ε = 4.
 """
 
 import numpy as np
@@ -50,7 +53,7 @@ def test_zero_inflated_outcome_is_covered():
         table_of({"keen": FLAG}, classes=0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 90
     )
     coverage = measure_coverage(
-        table, [columns_of(keen=keen, y=trips)], total_noise(1.0, masked=False, clients=2), studies=20
+        table, [columns_of(keen=keen, y=trips)], total_noise(epsilon=1.0, masked=False, clients=2), studies=20
     )
     assert coverage.by_term()["keen: 1"] >= 0.9
 
@@ -78,7 +81,7 @@ def test_interval_allows_for_outliers_hidden_by_noise():
         table_of({"treated": FLAG}, classes=0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500
     )
     coverage = measure_coverage(
-        table, [columns_of(treated=treated, y=visits)], total_noise(4.0, masked=False, clients=3), studies=20
+        table, [columns_of(treated=treated, y=visits)], total_noise(epsilon=4.0, masked=False, clients=3), studies=20
     )
     assert coverage.by_term()["treated: 1"] >= 0.85
 
@@ -91,7 +94,7 @@ def test_low_measured_information_withholds_intervals(share, is_given):
     solution = ClippedNewton(sums, NOISE).solve(state)
     # "late.information" is the information matrix that the late fitting rounds have measured.
     conclusion = conclude(sums, {**state, "late.information": share * state["late.information"]}, solution)
-    has_interval = conclusion["model.withheld"] == Withheld.GIVEN
+    has_interval = conclusion["model.withheld"] == Withheld.GIVEN  # the code for "not withheld"
     assert has_interval.tolist() == [is_given] * 3  # the intercept and the two inputs
 
 
@@ -120,5 +123,6 @@ def test_both_versions_fit_a_binary_outcome_alike():
 )
 def test_version_3_is_the_default_only_for_numeric_outcomes_with_dp(family, mechanism, set_by_user, version):
     section = {"family": family, "version": 2}
+    # This updates `section` in place. It may upgrade a version that the user has not set.
     complete_study({"table": {"model": "glm", "glm": section}, "privacy": {"mechanism": mechanism}}, {}, set_by_user)
     assert section["version"] == version

@@ -113,5 +113,6 @@ def test_ledger_prints_both_epsilons(federation: Path) -> None:
 
 
 def test_run_summary_prints_both_epsilons(tmp_path: Path) -> None:
-    output = results_in_words(RunFolder(tmp_path), masked()[0])
+    summary, _rounds = masked()  # a made-up run with the fallback 4.1234, which is rounded up
+    output = results_in_words(RunFolder(tmp_path), summary)
     assert "ε = 2 per example, δ = 1e-5 (ε = 4.2 if secure aggregation fails)" in output
