@@ -30,6 +30,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
+from fedbucket.protocol.privacy.promise import can_cost_both_totals
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.triggers.events import ObjectCreated
@@ -211,9 +212,12 @@ def composed_guarantee(settings: FederationSettings, runs: int) -> tuple[float, 
     guarantee = settings.guarantee
     if guarantee is None:
         return None
-    mechanisms = (mechanism_of(settings, settings.roster[0], round_) for round_ in range(settings.total_rounds))
-    on_training_rows = [mechanism for mechanism in mechanisms if mechanism and not mechanism.held_out]
-    events_of_one_run = [event for mechanism in on_training_rows for event in mechanism.events]
+    by_round = (mechanism_of(settings, settings.roster[0], round_) for round_ in range(settings.total_rounds))
+    mechanisms = [mechanism for mechanism in by_round if mechanism]
+    if not can_cost_both_totals(settings):
+        # A row is either trained on or held out, and the evaluation costs no more than the training.
+        mechanisms = [mechanism for mechanism in mechanisms if not mechanism.held_out]
+    events_of_one_run = [event for mechanism in mechanisms for event in mechanism.events]
     events = events_of_one_run * runs  # repeats the list
     total = epsilon(events, guarantee.delta)
     unmasked = epsilon_without_masks(events, guarantee.delta)

@@ -14,6 +14,7 @@ from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.row_flow import read_flow
+from fedbucket.local.run import composed_guarantee
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.privacy.statement import privacy_statement
@@ -280,3 +281,9 @@ def test_local_run_and_personalization_share_the_split(tmp_path, monkeypatch):
     assert summary["settings"]["table"]["holdout"] == "secret"
     assert "auc" in summary["evaluation"]["metrics"]
     assert summary["by_client"]["north"]["rows"] == personalized["held_out_rows"] == held_out
+
+
+@pytest.mark.parametrize(("holdout", "expected"), [("secret", 4.0), ("inputs", BOTH_TOTALS)])
+def test_cost_of_several_seeds_follows_the_holdout_rule(holdout, expected):
+    epsilon_of_one_run, _ = composed_guarantee(study_of(holdout=holdout), runs=1)
+    assert epsilon_of_one_run == pytest.approx(expected, abs=0.05)
