@@ -13,7 +13,7 @@ from fedbucket.wording import join_first_few
 
 # What surrounds a column's name in an option.
 _LOG_CALL = r"^log\(|\)$"  # log(x)
-_SYMBOL_OPERATOR = "[:=<>!]"  # x:y, x=LEVEL, x >= 18
+_SYMBOL_OPERATOR = "[:=<>!≥≤≠]"  # x:y, x=LEVEL, x >= 18
 _WORD_OPERATOR = " (?:not )?in | is "  # x in …, x not in …, x is …
 _SEPARATORS = re.compile(f"{_LOG_CALL}|{_SYMBOL_OPERATOR}|{_WORD_OPERATOR}")
 

@@ -222,3 +222,9 @@ def test_a_dominant_outlier_is_warned_of_under_privacy(factor, options, is_warne
     _, notices = propose(costs, **options)
     has_warning = "A few huge values" in notices
     assert has_warning == is_warned
+
+
+@pytest.mark.parametrize("criterion", ["age ≥ 30", "age ≤ 70"])
+def test_criterion_with_a_unicode_operator_keeps_its_column(criterion):
+    table, _ = propose(COSTS, {"height": HEIGHTS}, inputs=["height"], include=[criterion])
+    assert list(table.include) == ["age"]
