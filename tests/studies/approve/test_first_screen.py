@@ -242,3 +242,12 @@ def test_total_names_studies_with_open_metrics(single_member, metrics, open_stud
     state = single_member.member("alder").state
     state.remove(str(keys.Settings("grove.first")))  # outside a consortium, a client keeps no copy of the settings
     assert list_open_metrics(state, Ledger(state, "data").chain()) == open_studies
+
+
+def test_refused_confirmation_is_not_reported_as_sent(single_member):
+    single_member.start()
+    single_member.approve("alder")
+    append(single_member.client_toml, '[file]\nmissing = ["-9"]')
+    command = ["approve", single_member.client_toml, "first", "--confirm-table"]
+    assert read_json(*command)["sent"] is None  # refused, because --yes is missing
+    assert read_json(*command, "--yes")["sent"] is True

@@ -154,19 +154,19 @@ def command(
         if not as_json:
             _print_review(review, sheet_path, is_full=False)
 
-        why_not_sent = None
+        is_sent = None  # stays None if nothing is decided
         try:
             if confirm_table:
                 review = _confirm_table(member, review, answers, approver)
             else:
                 review = _decide(member, review, decline, answers, approver, expires)
+            is_sent = False  # in case relaying raises
             why_not_sent = relay_decision(client, member, settings.name)
+            is_sent = why_not_sent is None
             if sheet_path is not None:
                 sheet_path = _save_sheet(sheet_path, member, review, is_required=False)  # now with the decision
         finally:
             if as_json:  # also after a refusal, so that a script can read the reasons
-                has_decision = review.approval is not None  # without one, there is nothing to send
-                is_sent = (why_not_sent is None) if has_decision else None
                 _print_json(review, sheet_path, is_sent=is_sent)
         if not as_json:
             outcome = describe_confirmation(why_not_sent) if confirm_table else describe_relay(why_not_sent)
