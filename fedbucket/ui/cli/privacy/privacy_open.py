@@ -20,7 +20,7 @@ from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 @click.command(name="open")
 @click.argument("client", type=FILE)
 @click.option("--table", metavar="NAME", help="The table to create the ledger for  [default: the one in `data`]")
-@click.option("--yes", is_flag=True, help="Skip the confirmation if a ledger of another unit exists.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation for mixing per-person and other ledgers.")
 def command(client: Path, yes: bool = False, table: str | None = None) -> None:
     """Create the privacy ledger of a data set.
 
