@@ -1,7 +1,7 @@
 """Invariants of the buckets at the end of every schedule (one simulated run, held by a `World`).
 
 The checks read the history that each bucket records (see `buckets.Bucket`). Writes are ordered by their `step`, the
-number of store calls so far, so `bucket.had(key, step - 1)` means that `key` was created strictly before that step.
+number of store calls so far, so `existed_at(key, step - 1)` means that `key` was created strictly before that step.
 A *cohort* is the record that lists the updates of a round to average. It is *frozen* when it is first written.
 """
 

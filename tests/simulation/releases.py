@@ -2,7 +2,7 @@
 
 `laws.check` calls `check` for each client. The checks read the history that each bucket records (see `buckets.Bucket`).
 A *task* is one invocation of a serverless function. A *step* is the number of store calls so far, so
-`bucket.had(key, step - 1)` means that `key` was created strictly before that step. To *withdraw* is to skip one round.
+`existed_at(key, step - 1)` means that `key` was created strictly before that step. To *withdraw* is to skip one round.
 `bucket.first` maps each key to its first creation.
 """
 

@@ -6,7 +6,7 @@ reconstructed secrets, or the reason why the round is void.
 
 `duties` calls the `owes_*` functions after a *task*, which is one invocation of a serverless function. `laws` calls
 `check` at the end of a *schedule*, which is one simulated run. A *step* is the number of store calls so far, so
-`bucket.had(key, step - 1)` means that `key` was created strictly before that step.
+`existed_at(key, step - 1)` means that `key` was created strictly before that step.
 
 One injected fault is *another tool*: a program that uploads in a client's name, in place of the client's own functions.
 Such uploads are marked `by_hand`, and they may be invalid.

@@ -140,6 +140,16 @@ def test_long_gradients_are_clipped(squares: Task):
 
 
 def test_epoch_losses_exclude_the_proximal_term(squares: Task):
+    """The term has no gradient at the start, so both runs begin their second epoch at the same, moved weights."""
+    plain = TrainSettings(learning_rate=RATE)
+    proximal = TrainSettings(learning_rate=RATE, proximal_mu=2.0)
+    plain_losses = fit(squares, initial_module(), DATA, plain, seed=1, epochs=2, device="cpu")
+    proximal_losses = fit(squares, initial_module(), DATA, proximal, seed=1, epochs=2, device="cpu")
+    assert plain_losses[1] < plain_losses[0]
+    assert proximal_losses == pytest.approx(plain_losses)
+
+
+def test_epoch_loss_is_the_mean_over_examples(squares: Task):
     settings = TrainSettings(learning_rate=1e-30, proximal_mu=2.0, batch_size=3)  # the weights do not move
     losses = fit(squares, initial_module(), DATA, settings, seed=1, epochs=2, device="cpu")
     residuals = initial_predictions(INPUTS) - TARGETS[:, 0]
