@@ -49,7 +49,7 @@ class Training:
         return self.examples(np.random.default_rng(client), rows)
 
 
-def _classes(random: np.random.Generator, rows: int, features: int) -> tuple[Tensor, Tensor]:
+def _separable_rows(random: np.random.Generator, rows: int, features: int) -> tuple[Tensor, Tensor]:
     """Return normal inputs, and labels of ten classes that a linear model can separate."""
     true_weights = np.random.default_rng(_PATTERN_SEED).standard_normal((features, 10))
     inputs = random.standard_normal((rows, features)).astype(np.float32)
@@ -145,7 +145,7 @@ def _messages(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
 TRAININGS = {
     "mlp-1m": Training(
         partial(_perceptron, 784, 768, 512, 10),
-        partial(_classes, features=784),
+        partial(_separable_rows, features=784),
         clients=8,
         rows=500,
         rounds=10,
@@ -154,7 +154,7 @@ TRAININGS = {
     ),
     "table-74k": Training(
         partial(_perceptron, 32, 256, 256, 10),
-        partial(_classes, features=32),
+        partial(_separable_rows, features=32),
         clients=5,
         rows=2000,
         rounds=20,
@@ -169,7 +169,7 @@ TRAININGS = {
     ),
     "mlp-11m": Training(
         partial(_perceptron, 784, 3072, 2688, 10),
-        partial(_classes, features=784),
+        partial(_separable_rows, features=784),
         clients=4,
         rows=64,
         rounds=6,
@@ -178,7 +178,7 @@ TRAININGS = {
     ),
     "clients-1000": Training(
         partial(_perceptron, 64, 10),
-        partial(_classes, features=64),
+        partial(_separable_rows, features=64),
         clients=1000,
         rows=20,
         rounds=5,
@@ -237,7 +237,7 @@ def train_epoch(name: str, client: int, weights: Weights) -> Weights:
     training = TRAININGS[name]
     module = _model(name)
     inputs, targets = _rows(name, client)
-    module.load_state_dict(weights, strict=False)
+    module.load_state_dict(weights, strict=False)  # `weights` omits frozen tensors
     module.train()
     parameters = [weight for weight in module.parameters() if weight.requires_grad]
     for rows in torch.split(torch.randperm(len(inputs)), training.batch or len(inputs)):

@@ -1,4 +1,8 @@
-"""Races between two serverless functions: every single interruption at a store call, and some random interleavings."""
+"""Races between two serverless functions: every single interruption at a store call, and some random interleavings.
+
+A function closes a round by *freezing the cohort*: it writes cohort.json, the list of updates to average. For the next
+TIME_LIMIT seconds, only a delivery of the same event may write the model. After that, any function may take over.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -26,6 +30,7 @@ _, MODEL_1 = reference(SETTINGS, [PAIR])
 def ready_to_close() -> Federation:
     """Return a federation in which both clients' receipts are stored, but their events have not been handled."""
     federation = Federation(SETTINGS).start()
+    # Events are handled in order, so birch's update gets its receipt before the event of alder's receipt is due.
     federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
     federation.events.clear()
     return federation
@@ -246,6 +251,7 @@ def test_concurrent_trainings_release_and_pay_once(settings: dict[str, Any]):
     ticket = ObjectCreated("alder", "orchard/inbox/000000.json", "alder:orchard/inbox/000000.json")
 
     def prepare() -> Federation:
+        # With `noisy`, two trainings give different updates, so a second release would be noticed.
         federation = Federation(federation_settings(PAIR, rounds=1, **settings), noisy=True).start()
         if federation.inboxes:
             federation.deliver_until(keys.Ticket("orchard", 0))
@@ -270,6 +276,7 @@ def test_concurrent_trainings_release_and_pay_once(settings: dict[str, Any]):
 
 @pytest.mark.lengthy
 def test_round_closes_without_a_client_still_training():
+    """An update counts only with a receipt. Nothing records cedar's update during this race, so it never counts."""
     settings = federation_settings(rounds=1)
     _, without_cedar = reference(settings, [PAIR])
 

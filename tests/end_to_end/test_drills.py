@@ -135,7 +135,11 @@ def test_restored_parent_bucket_gives_the_same_models(delivered: int, lost: int)
 
 
 def test_lost_cohort_is_redecided_and_conflict_reported():
-    """Round 0 closes without birch. A restore then loses its cohort.json and model 1, and birch answers."""
+    """Round 0 closes without birch. A restore then loses its cohort.json and model 1, and birch answers.
+
+    cohort.json lists the updates to average. It is written again, now with birch, so the new model 1 differs from the
+    lost one. The clients' inboxes still hold the tickets for the lost model, which conflict with the new tickets.
+    """
     federation = Federation(SETTINGS).start()
     federation.offline = {"birch"}
     federation.deliver_all()
@@ -272,16 +276,18 @@ def test_extension_continues_the_model_and_the_ledger(tmp_path: Path):
 
 
 def test_unaffordable_extension_does_not_train(tmp_path: Path):
+    """The first study uses up each client's budget, and nobody raises it."""
     first = PrivateFederation(federation_settings(rounds=3, privacy=PRIVATE))
     first.run()
     second = start_follow_up(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path).run()
     assert second.ending().reason == "void"
-    assert second.ending().round == 3
+    assert second.ending().round == 3  # three rounds in a row without a quorum end a study
     assert [spent(second, client)[0] for client in CLIENTS] == [3] * 3
     assert all(learner.calls == [] for learner in second.learners.values())
 
 
 def test_lost_release_is_restored_or_skipped():
+    """A release is a client's stored copy of its noised update. RELEASE and UPDATE are alder's, for round 0."""
     federation = PrivateFederation(agreed_settings("example")).opened()
     federation.train()
     state = federation.states["alder"]
@@ -294,6 +300,7 @@ def test_lost_release_is_restored_or_skipped():
     state.create(RELEASE, backup)
     federation.train()
     assert federation.uploads() == uploads
+    # Without a backup, alder skips round 0 and takes part again once round 1 opens.
     state.remove(RELEASE)
     federation.parent_bucket.create(str(keys.Model("orchard", 1)), model_file(federation.settings, 1, FIRST))
     federation.train(round_=1)

@@ -35,6 +35,7 @@ def root(monkeypatch, tmp_path):
 
 
 def execute_job():
+    """Let the member poll once, as a new execution of its container job."""
     environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text()}
     fresh_folder = Path.cwd() / uuid4().hex
     client = job(environment, Path.cwd(), fresh_folder, is_shutting_down=lambda: False)
@@ -42,6 +43,7 @@ def execute_job():
 
 
 def list_blocks(root, study):
+    """Return a study's block files. They lie below a folder named OWNER+STUDY+VERSION."""
     return set(root.glob(f"*+{study}+*/*/*.block"))
 
 
@@ -67,7 +69,7 @@ def test_jobs_reuse_blocks_until_end_or_withdrawal(network, root):
 def test_large_table_needs_a_job_instead_of_a_function(network, root, monkeypatch):
     monkeypatch.setattr(parsing, "MAX_VALUES", 100)
     with pytest.raises(ExceptionGroup) as refused:
-        instance().sweep("timer")
+        instance().sweep("timer")  # an instance of the member's cloud function
     assert refused.group_contains(Exception, match="not ready.*as a job")
     assert not has_decided(network)
     execute_job()

@@ -121,6 +121,7 @@ def test_reordered_rounds_cost_only_the_agreed_epsilon():
     federation = PrivateFederation(agreed_settings("client", rounds=5)).opened()
     federation.set_budget(GENEROUS_BUDGET)
     for round_ in [3, 0, 4, 1, 4, 2, 5, 0, 9]:  # out of order, with repeats, and past the last round
+        # The newest model determines the open round, so the parent removes all models to go back to an earlier round.
         for info in list(federation.parent_bucket.list("orchard/public/models/")):
             federation.parent_bucket.remove(info.key)
         publish(federation, round_, OTHER_MODEL)
@@ -172,7 +173,7 @@ def test_repeatedly_aborted_training_releases_nothing(mechanism: str):
         federation.clock.advance(LONG_WAIT)
         federation.sweep_client("alder")
         federation.parent_bucket.remove(next_model_key)
-    assert federation.learners["alder"].calls == [0] * 5
+    assert federation.learners["alder"].calls == [0] * 5  # round 0 was trained five times
     assert federation.charges() == []
     assert federation.uploads() == {}
 
@@ -225,6 +226,7 @@ def test_settings_changed_mid_run_are_refused(changes: dict[str, object], round_
     if round_ == 1:
         federation.train()
         publish(federation, 1)
+    # Leave out the client's record of the agreed settings, and compare the rest of its private state.
     state_before = state_without_agreement(federation.states["alder"])
     uploads = federation.uploads()
     agreed = {"rounds": 2, "quorum": 2, "privacy": MECHANISMS["client"]}

@@ -44,6 +44,7 @@ def files(
         masked: with secure aggregation, the file that takes the place of the valid update.
     """
     withdrawal = Withdrawal(federation=settings.name, round=round_, client=client).to_bytes()
+    # The weights depend on the name, so these differ from the weights that the client's own training gives.
     weights = trained_weights(layout.load(model), f"{client} by hand", round_)
     update = masked or update_file(weights, client, round_)
     nan_weights = {name: array * np.float32("nan") for name, array in weights.items()}

@@ -3,6 +3,9 @@
 The checks read the history that each bucket records (see `buckets.Bucket`). Writes are ordered by their `step`, the
 number of store calls so far, so `existed_at(key, step - 1)` means that `key` was created strictly before that step.
 A *cohort* is the record that lists the updates of a round to average. It is *frozen* when it is first written.
+
+A bucket's `first` has each key's first creation, and `attempts` also has the failed ones. `known` has every content by
+its digest. `seen` has the (function, key, content) of each `stat`. `tampered` has the keys that a fault has changed.
 """
 
 from collections.abc import Sequence
@@ -112,13 +115,14 @@ def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> No
             outcome = unmasking.outcome(world, round_)
             if outcome.forgiven:
                 forgiven_void_rounds += 1
-            left_out = list_excluded_clients(outcome, colluding=0)
+            left_out = list_excluded_clients(outcome, colluding=0)  # as in the settings of every masked scenario
             if left_out:
                 extra_metadata = {"disputed": ",".join(sorted(left_out))}
 
         ending_reason = _expected_ending(world, round_, void_rounds - forgiven_void_rounds)
         stored_model = world.parent.bytes_of(keys.Model(settings.name, round_ + 1))
         if settings.round.sample:
+            # The previous model's digest seeds the next round's sample of clients.
             extra_metadata["before"] = sha256(world.parent.bytes_of(keys.Model(settings.name, round_)))
         if stored_model != model_file(settings, round_ + 1, model, ending_reason, **extra_metadata):
             metadata = layout.layout_of(stored_model).metadata
@@ -128,14 +132,15 @@ def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> No
         summary = _summary(world, round_)
         if (summary.void_rounds, summary.finished) != (void_rounds, ending_reason):
             raise Violation("a summary matches its round", f"round {round_}: {summary.void_rounds}, {summary.finished}")
+    # `stored_model` and `ending_reason` now belong to the last round.
     ending = Finished.from_bytes(world.parent.bytes_of(keys.Finished(settings.name)), "ending")
     if (ending.round, ending.sha256, ending.reason) != (len(cohorts), sha256(stored_model), ending_reason):
         raise Violation("finished.json matches the final model", f"{ending}")
 
 
-def _expected_ending(world: World, round_: int, void_rounds: int) -> str | None:
+def _expected_ending(world: World, round_: int, counted_void_rounds: int) -> str | None:
     """Return the reason why the run must end after a round, or None if it must continue."""
-    if void_rounds >= _VOID_ROUNDS:
+    if counted_void_rounds >= _VOID_ROUNDS:
         return "void"
     if round_ + 1 == world.settings.rounds:
         return "rounds"
@@ -218,7 +223,7 @@ def _tickets_report_last_outcome(world: World, round_: int, cohort: Cohort) -> N
             reported_outcome = Ticket.from_bytes(inbox.bytes_of(key), "ticket").last
             expected = None
             if client in participants_of(world, round_):
-                expected = outcomes.get(client, "void")
+                expected = outcomes.get(client, "void")  # its update was accepted, but the round averaged nothing
             if reported_outcome != expected:
                 raise Violation(
                     "a ticket reports the previous round's outcome", f"{key} of {client} says {reported_outcome}"
@@ -258,7 +263,8 @@ def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:
     # A round waits twice the deadline for its quorum. It is voided earlier only if the quorum has become unreachable.
     if cohort.void and frozen_at - opened_at < 2 * DEADLINE:
         return
-    if world.quiet_at is None or opened_at < world.quiet_at:
+    opened_during_faults = world.quiet_at is None or opened_at < world.quiet_at
+    if opened_during_faults:
         return
 
     # Once another tool has answered for any client, a dispute about secret shares may exclude an honest client too.

@@ -65,7 +65,7 @@ class World:
         propose(consortium.bucket, table, first_table_model(table))
         self.studies = [table, consortium.start("weights", rounds=4, privacy=PRIVACY, **MASKED)]
         if seed % 2 == 0:
-            self.studies.reverse()
+            self.studies.reverse()  # the study that comes first has the first claim on the budget
         self.charged_at_end = {}  # for each (client, study), the rounds that were charged when the approval ended
 
     def run_with_faults(self, action, faults=None):
@@ -138,6 +138,7 @@ class World:
 
 
 def learn_weights_or_sum(assignment, learn):
+    """Return a client's result for either study: a change of weights from `learn`, or a sum over ROWS."""
     if not assignment.settings.uses_sums:
         update = learn(assignment).difference
         # Scale the update down, so that it stays within the norm bound.
@@ -155,7 +156,7 @@ def check_charges(world):
             rounds = [charge.round for charge in charges if charge.federation == settings.name]
             approval = world.approval(client, settings)
             if approval and approval.answer == "ready":
-                approved = approval.rounds or settings.total_rounds
+                approved = approval.rounds or settings.total_rounds  # None approves all rounds
             else:
                 approved = 0
             assert all(round_ < approved for round_ in rounds), "charged beyond the approval"
@@ -169,7 +170,7 @@ def check_keys(world):
     consortium = world.consortium
     world.note_ended_approvals()
     for client in CLIENTS:
-        with suppress(ExceptionGroup):
+        with suppress(ExceptionGroup):  # a sweep deletes keys first, and reports failed studies at its end
             relay.sweep(consortium.member(client))
         for settings in world.studies:
             if consortium.ending(settings) or (client, settings.name) in world.charged_at_end:
@@ -213,6 +214,7 @@ def simulate(seed):
     world.run(40)
     for _ in range(3):  # let deadlines pass, so that a study that waits for a missing member can end
         world.note_ended_approvals()
+        # Advance the clock by one deadline, and then run all parties until nothing more is written.
         consortium.settle(after=first.round.deadline)
     check_charges(world)
     check_keys(world)

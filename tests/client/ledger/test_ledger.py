@@ -1,6 +1,8 @@
 """A data set's privacy ledger is created once, is append-only, and is never overdrawn, even by concurrent charges.
 
 A ledger is a hash chain whose first entry is the genesis. A damaged ledger is an error, and never a fresh budget.
+
+A *release* is a client's stored copy of a noised update. Its metadata field ENTRY holds the digest of its charge.
 """
 
 import json
@@ -214,6 +216,7 @@ def test_charging_a_round_is_idempotent():
     for budget in (LARGE_BUDGET, tiny_budget):
         for round_, digest in enumerate(digests):
             assert ledger.charge(budget, spending(round_)) == digest
+            # A charge is identified by the settings' digest and the round, and not by the federation's name.
             assert ledger.charge(budget, spending(round_, federation="by-another-name")) == digest
             ledger.check(budget, spending(round_))
     assert contents(state) == before
@@ -286,7 +289,7 @@ def test_budget_boundary_is_exact():
     for round_ in range(3):
         ledger.charge(budget, spending(round_))
     with pytest.raises(BudgetExceeded):
-        ledger.charge(budget, spending(3, GaussianRelease(1000.0)))
+        ledger.charge(budget, spending(3, GaussianRelease(1000.0)))  # much noise, so a tiny cost
     ledger = open_ledger()
     just_below_one = 1 - 1e-9
     with pytest.raises(BudgetExceeded):
@@ -511,6 +514,7 @@ def test_newest_release_of_every_federation_is_checked(released: Mapping[str, by
     state.create(str(keys.Release("apiary", 0)), layout.dump({}, {"federation": "apiary"}))  # without privacy
     state.create(str(keys.Release("meadow", 5, withdrawn=True)), b"{}")
     check_releases(state)
+    # Round 5 is only a withdrawal, so this is meadow's newest release. It names a charge that does not exist.
     state.create(str(keys.Release("meadow", 4)), layout.dump({}, {ENTRY: "f" * 64}))
     with pytest.raises(LedgerError, match="meadow/releases/000004"):
         check_releases(state)

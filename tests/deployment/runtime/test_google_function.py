@@ -9,6 +9,7 @@ NOTIFICATION = Path(__file__).parents[2] / "protocol/triggers/payloads/gcs_notif
 PUSH = json.loads(NOTIFICATION.read_bytes())["body"]
 PUSH["message"]["attributes"] |= {"bucketId": "alder", "objectId": "orchard/inbox/000000.json"}
 
+# This runs in its own process, because importing the function's module changes the logging and the environment.
 PROGRAM = """
 import json, sys
 from flask import Flask, request

@@ -52,6 +52,7 @@ def test_gcloud_uploads_exactly_the_build_inputs(tmp_path):
     for name in (*needed, *PRIVATE):
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).touch()
+    # Links to folders, such as fedbucket/aggregator, must not add any file to the upload.
     for link in (name for name in tracked if (ROOT / name).is_symlink()):
         (checkout / link).parent.mkdir(parents=True, exist_ok=True)
         (checkout / link).symlink_to((ROOT / link).readlink())

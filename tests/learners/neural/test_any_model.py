@@ -1,4 +1,7 @@
-"""Models and losses that cannot be vectorised still train under example-level DP. `TASKS` has one for each cause."""
+"""Models and losses that cannot be vectorised still train under example-level DP. `TASKS` has one for each cause.
+
+Their rows are computed one at a time, on the *general path*. `study("example")` has one full-batch step per round.
+"""
 
 from dataclasses import dataclass
 
@@ -96,7 +99,10 @@ def task_with(forward=nn.Module.__call__, layer=lambda: nn.Linear(4, 2), rows=TA
 
 
 def make_bag(row, index):
-    """Return 17 to 25 copies of the row. A size of 16 or less would never count as a rare shape."""
+    """Return 17 to 25 copies of the row.
+
+    Examples of an unusual length take the general path, but a length of 16 or less never counts as unusual.
+    """
     size = 17 + index % 9
     return row.expand(size, len(row))
 
@@ -162,6 +168,7 @@ def test_lists_of_targets_are_scored_like_a_tensor(rows):
     actual = score(task, task.model(0), dataset)
     expected = score(task_with(), task.model(0), dataset)
     assert actual.rows == rows
+    # `partial` has the jackknife's metrics, each of which leaves out one group of rows.
     assert [actual.metrics, *actual.partial] == [
         pytest.approx(metrics) for metrics in (expected.metrics, *expected.partial)
     ]
@@ -186,7 +193,7 @@ def test_a_noised_accuracy_counts_on_the_general_path(name):
     module = task.model(0)
     rows = task.data("", "test")
     expected = 96 * score(task, module, rows).metrics["accuracy"]
-    assert count_correct(task, module, rows, "cpu", np.arange(96)) == pytest.approx(expected)
+    assert count_correct(task, module, rows, "cpu", slots=np.arange(96)) == pytest.approx(expected)
 
 
 def test_checkpoint_digest_covers_graph_tensors():
@@ -205,7 +212,7 @@ def test_the_time_estimate_counts_one_pass_per_row(privacy):
     settings = study(privacy)
 
     def forward(layer, x):
-        calls.append(x.sum().item())
+        calls.append(x.sum().item())  # item() cannot be vectorised, so each row gets its own pass
         return layer(x)
 
     task = task_with(forward)
@@ -223,6 +230,7 @@ def test_failing_rows_are_reported_and_fail_no_round(caplog):
     task = task_with(forward)
     settings = study("example")
     training = trainer(task, settings)
+    # Only row 0 fails. The preflight tries a sample of 32 rows, which includes that row.
     assert "1 of 32 rows that were tried count as 0, as training raised ValueError" in str(
         training.run_preflight(settings)
     )
@@ -239,6 +247,8 @@ def test_deployed_site_refuses_a_task_that_always_fails(row):
 
 
 def test_a_task_that_rejects_all_synthetic_values_still_trains():
+    """Before training, fedbucket tries a model on made-up values. This model accepts only the real rows."""
+
     def forward(layer, x):
         if not (x[:, 0] == 7).all():
             raise ValueError("expected the start token")
@@ -294,6 +304,7 @@ def test_keras_gives_the_sum_of_a_plain_loop(keras_task):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("privacy", ["none", "example"])
 def test_keras_learns_with_its_default_names(keras_task, privacy):
+    """Keras numbers its layers across models (dense, dense_1, …), but every build must give the same names."""
     task = keras_task(lambda layers: layers.Dropout(0.1))
     settings = study(privacy, rounds=6)
     assert initial_model(task, settings) == initial_model(task, settings)

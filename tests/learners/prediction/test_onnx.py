@@ -68,6 +68,7 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
     for part in (slice(1, 2), slice(0)):  # one row of empty cells, and no row
         partial_feed = {name: values[part] for name, values in feed.items()}
         assert session.run(None, partial_feed)[-1] == pytest.approx(onnx_outputs[-1][part])
+    # A stack also learns from the site's own rows, which the study's guarantee does not cover.
     expected_privacy = "NOT covered" if model == "stack" else "ε = 4"
     assert expected_privacy in session.get_modelmeta().custom_metadata_map["privacy"]
 
@@ -75,7 +76,7 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
 @pytest.mark.parametrize(
     "form",
     [
-        None,
+        None,  # ISO dates, with or without a time
         "%d.%m.%Y",
         "%m/%d/%y",
         "%Y%m%d",
@@ -114,6 +115,7 @@ def test_the_graph_reads_dates_as_the_table_reader_does(form):
 
 @pytest.mark.parametrize("form", ["%d%b%Y", "%Y-%j"])
 def test_other_date_formats_are_not_exported(form):
+    """The graph reads neither a month's name without separators (%d%b%Y), nor the day of the year (%j)."""
     assert not can_parse(form)
 
 

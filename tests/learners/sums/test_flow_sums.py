@@ -42,7 +42,7 @@ CELLS = [
 @given(seed=st.integers(0, 1000))
 def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
     table = schema(COLUMNS, method=2, include={"age": {"at_least": 18.0}}, person="id", **STUDIES[name])
-    rounds = 2 if name in ("additive", "trees", "glm", "cox") else 1
+    rounds = 2 if name in ("additive", "trees", "glm", "cox") else 1  # the other studies fit no model
     study = table_settings("ab", rounds, privacy={"mechanism": "none"}, table=table)
     generator = np.random.default_rng(seed)
     usual = []
@@ -53,7 +53,7 @@ def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
     awkward_lines = []
     for _ in range(100):
         cells = [generator.choice(candidates) for candidates in CELLS]
-        if any(cells):
+        if any(cells):  # leave out a line that has only empty cells
             awkward_lines.append(",".join(cells))
     with tempfile.TemporaryDirectory() as folder:
         federation = TableFederation(Path(folder), study, rows=0)

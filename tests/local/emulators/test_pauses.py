@@ -32,7 +32,10 @@ SETTINGS = federation_settings(["alder"], quorum=1, train={"learning_rate": 0.1,
 
 
 def client_toml(folder: Path) -> str:
-    """Return settings under which the function pauses after 0.75 s. The task takes twenty steps of 0.1 s."""
+    """Return settings under which the function pauses after 0.75 s, three quarters of its time limit.
+
+    The task takes twenty steps of 0.1 s: five epochs over 12 rows, in batches of 3.
+    """
     return (
         f'id = "alder"\ndata = "{write_data(folder / "own.npz")}"\nstate = "{(folder / "state").as_uri()}"\n'
         f'inbox = "gs://alder"\ntime_limit = 1\n[[agreement]]\nfederation = "orchard"\ntask = "task.py"\n'

@@ -69,6 +69,7 @@ def proxied(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(retries, "PAUSES", (0.01, 0.02))
     part = SMALLEST_PART[request.param]
     monkeypatch.setattr(parts, "PART", part)
+    # `single` is the largest size that is buffered and sent in one request.
     monkeypatch.setattr(CloudStore, "single", part)
     monkeypatch.setattr(AzureStore, "single", part)
     # Upload to Azure in blocks. test_large_uploads.py tests the upload in a single Put Blob request.
@@ -115,13 +116,14 @@ def test_writes_survive_a_fault_at_any_request(proxied: ProxiedStore, fault: Fau
         return proxied.store.read(f"streamed-{position}") == proxied.data
 
     assert proxied.succeed_with(fault, create, b"data") > 0
+    # `write` needs at least four requests: two parts, the start or end of the upload, and the read.
     assert proxied.succeed_with(fault, write, expected=True) > 3
 
 
 @pytest.mark.parametrize("proxied", [name for name in CLOUDS if name == "gcs"], indirect=True)
 def test_partly_stored_upload_is_resumed(proxied: ProxiedStore) -> None:
     for position in range(1, 4):  # request 0 only starts the upload, and the parts follow
-        proxied.proxy.plan.extend([None] * position + [SHORT])
+        proxied.proxy.plan.extend([None] * position + [SHORT])  # the store keeps only half of that part
         stream(proxied.store, str(position), proxied.data)
         assert proxied.store.read(str(position)) == proxied.data
 
@@ -130,7 +132,7 @@ def test_partly_stored_upload_is_resumed(proxied: ProxiedStore) -> None:
 def test_denied_overwrite_means_already_exists(proxied: ProxiedStore) -> None:
     """No party may overwrite objects, and the store may check that permission before the precondition."""
     proxied.store.create("a", b"theirs")
-    proxied.proxy.always = DENIED
+    proxied.proxy.always = DENIED  # turns only "already exists" into a 403, in the format of GCS and Azure
     for act in (lambda: proxied.store.create("a", b"ours"), lambda: stream(proxied.store, "a", proxied.data)):
         with pytest.raises(AlreadyExists):
             act()
@@ -240,7 +242,7 @@ def shorten_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_bytes_of_another_range_are_refused(proxied: ProxiedStore) -> None:
     proxied.store.create("a", b"0123456789")
-    proxied.proxy.always = UNRANGED
+    proxied.proxy.always = UNRANGED  # responses lose their Content-Range header
     with pytest.raises(StoreError, match=r"bytes 2-4 of a in .*: received no range") as caught:
         read_range(proxied.store, "a", 2, 3)
     assert type(caught.value) is StoreError

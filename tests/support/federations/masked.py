@@ -41,6 +41,7 @@ class MaskedFederation(Federation):
         """Return a new instance of a client, with its masking key."""
         client = super().client(name)
         (agreement,) = client.settings.agreement
+        # The variable KEY is never read, because `open_key` is replaced below.
         agreement_with_key = agreement.model_copy(update={"key": "env:KEY"})
         settings = client.settings.model_copy(update={"agreement": (agreement_with_key,)})
         return replace(client, settings=settings, open_key=lambda _: key_of(name))

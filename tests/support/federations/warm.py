@@ -39,7 +39,7 @@ class WarmFederation(MaskedFederation):
         return super().client(name)
 
     def deliver(self, event):
-        self._party = event.bucket
+        self._party = event.bucket  # a bucket is named after the party that handles its events
         super().deliver(event)
 
     def advance_to(self, key):

@@ -50,6 +50,7 @@ def rows(count, target="binary", seed=0):
     draw = random.Random(seed)
     for number in range(count):
         age = round(draw.uniform(20, 90), 1)
+        # Three of the levels look like a number or a Boolean, but must be read as categories.
         ward = draw.choice(["north", "south", "007", "true", "3"])
         seen = date(2010, 1, 1) + timedelta(draw.randrange(3650))
         is_dose_missing = draw.random() < 0.2

@@ -92,6 +92,7 @@ def test_a_second_overview_shows_what_has_changed(folders, alder, coordinator):
     folders.step()
     assert "Stopped" in text(coordinator.overview())
     assert "nothing reserved" in text(alder.overview())
+    # Damage a ledger entry that the earlier overviews have already read.
     (folders.root / "alder/state/ledger/data/000001.json").write_text("{}")
     assert "was changed" in text(alder.overview())
 
@@ -115,7 +116,7 @@ def test_a_snapshot_reads_single_objects_where_it_may_not_list(monkeypatch):
     store = MemoryStore(lambda: 0.0)
     store.create("a/one", b"1")
     monkeypatch.setattr(store, "list", deny)
-    snapshot = Snapshot(store, {}, {})
+    snapshot = Snapshot(store, earlier={}, current={})
     snapshot.group(["a/"])  # asks the snapshot to cover this prefix with one listing
     assert snapshot.read("a/one") == b"1"
     with pytest.raises(NotFound):

@@ -99,5 +99,6 @@ def test_a_negative_loss_stops_at_convergence(tmp_path, capsys):
     settings = TrainSettings(learning_rate=0.2)
     module = train_to_convergence(shifted, [rows(1, 40)], settings, SEED, "cpu")
     assert weights(module) == pytest.approx(least_squares(rows(1, 40)), abs=0.02)
-    # The loss prints "step" on every call. Without early stopping, training would take 1,000 epochs.
+    # The loss prints "step" on every call, and a task's output is redirected to stderr.
+    # Without early stopping, training would take 1,000 epochs.
     assert 0 < capsys.readouterr().err.count("step") < 200

@@ -16,6 +16,7 @@ CALLS = {
     "plain": lambda x: {},
     "causal": lambda x: {"attn_mask": CAUSAL_MASK, "is_causal": True},
     "wrongly called causal": lambda x: {"attn_mask": CAUSAL_MASK.T, "is_causal": True},
+    # A token counts as padding if its first feature is positive. The mask's shape is (sequences, tokens).
     "padded": lambda x: {"key_padding_mask": x[:, :, 0].T > 0},
     "all padding": lambda x: {"key_padding_mask": x[:, :, 0].T < 100},  # true for every token
     "causal and padded": lambda x: {"attn_mask": CAUSAL_MASK, "key_padding_mask": x[:, :, 0].T > 0},

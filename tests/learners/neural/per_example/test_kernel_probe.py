@@ -1,7 +1,7 @@
 """If a torch kernel's rounding depends on adjacent rows of the batch, examples are computed one at a time.
 
 Such a kernel *couples* rows, and `kernel_probe` detects it. A *movement* is the change of a result when one row is
-removed. The privacy guarantee needs it to be at most 1 here.
+removed. The privacy guarantee needs it to be at most 1 here. `slots` holds the row at each position of the batch.
 """
 
 from pathlib import Path
@@ -70,7 +70,7 @@ def faulty_build(monkeypatch):
     kernel_probe.couples_rows.cache_clear()
 
 
-def neighbours():
+def with_and_without_large_row():
     """Return two data sets with their slots: the second lacks row 5, which is large."""
     x = torch.ones(ROWS, 1)
     y = torch.zeros(ROWS, dtype=torch.long)
@@ -82,7 +82,7 @@ def neighbours():
 
 def movement_of_sum():
     sums = []
-    for x, y, slots in neighbours():
+    for x, y, slots in with_and_without_large_row():
         clipped = clipped_gradient_sum(Magnifier(), cross_entropy, x, y, 1.0, slots=slots)
         flat_totals = [total.flatten() for total in clipped.tensors.values()]
         sums.append(torch.cat(flat_totals))
@@ -95,7 +95,7 @@ def movement_of_count():
     task = Task(Path("task.py"), SimpleNamespace())
     first, second = (
         correct_count.count_correct(task, Magnifier(), TensorDataset(x, torch.ones_like(y)), "cpu", slots)
-        for x, y, slots in neighbours()
+        for x, y, slots in with_and_without_large_row()
     )
     return abs(first - second)
 
@@ -145,7 +145,10 @@ class Sine(nn.Module):
 
 @pytest.mark.parametrize("scale", [1.0, 1e30, float("nan"), 1e-42])
 def test_gradients_are_row_independent_on_this_build(scale, monkeypatch):
-    """Without the probe, this fails on builds that lack MKL."""
+    """The even rows' gradients must not depend on the odd rows, even if those are huge, NaN or subnormal.
+
+    Without the probe, this fails on builds that lack MKL.
+    """
     deltas = []  # each example's gradient with respect to the layer's output
 
     def record_deltas(_sums, gradients, *_):

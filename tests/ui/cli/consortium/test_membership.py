@@ -1,4 +1,8 @@
-"""`fedbucket invite`, `join` and `admit`."""
+"""`fedbucket invite`, `join` and `admit`.
+
+The coordinator's DRAFT is the study "readmission", with the placeholder clients "pilot" and "pilot-2". The consortium
+is "cardio". `join` writes a *card* with the site's id, signing key and row count, which the coordinator admits.
+"""
 
 import json
 import shutil
@@ -40,7 +44,7 @@ def test_invitation_is_stable_and_omits_the_draft_roster(parties):
 
 
 def test_invite_refuses_a_used_name_and_learned_ranges(parties):
-    parties.parent("start federation.toml --task table")
+    parties.parent("start federation.toml --task table")  # a stand-alone study, which takes the name "readmission"
     (parties.root / "parent/learned.toml").write_text(DRAFT.replace("version = 2", 'version = 2\nlearned = ["days"]'))
     before = parties.files()
     assert "stand-alone" in parties.parent("invite --name readmission", status=1)
@@ -183,6 +187,7 @@ def test_admit_publishes_one_list_and_prints_its_fingerprint(parties):
 
 
 def test_a_grown_table_updates_the_count_and_keeps_the_fingerprint(parties):
+    """Of each member, the list's fingerprint covers only the id and the signing key."""
     parties.admit("lyon")
     before = parties.members
     write_table(parties.root / "lyon/rows.csv", seed=0, rows=400)
@@ -194,7 +199,7 @@ def test_a_grown_table_updates_the_count_and_keeps_the_fingerprint(parties):
 def test_admit_replaces_and_removes_members(parties):
     parties.admit("lyon", "genoa")
     before = parties.members
-    parties.join("lyon", folder="new")
+    parties.join("lyon", folder="new")  # a second card for lyon, with another signing key
     card = parties.card("lyon", "new")
     assert "--replace lyon" in parties.parent(f"admit {card}", status=1)
     assert "2 that differ" in parties.parent(f"admit {card} {parties.card('lyon')} --replace lyon", status=1)

@@ -33,6 +33,7 @@ def read_constant(source: str, name: str) -> object:
 
 
 def test_the_task_names_the_app_and_hands_it_its_run_config() -> None:
+    # The printed line is for a site's settings file, which lies one folder further down.
     assert 'task = "../mine.py"' in command_output("bridge", "flower", "quickstart.client_app:app", "--out", "mine.py")
     task = Path("mine.py").read_text()
     assert 'MODULE = "quickstart.client_app"\nAPP = "app"' in task

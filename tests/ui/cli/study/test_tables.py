@@ -1,4 +1,8 @@
-"""Table studies without code: `new --from`, private statistics, and the messages about unsuitable files."""
+"""Table studies without code: `new --from`, private statistics, and the messages about unsuitable files.
+
+`table.learned` lists the columns whose ranges or levels `new` took from the data. `statistics` replaces those with
+values from noised counts.
+"""
 
 import json
 import re
@@ -27,7 +31,7 @@ def test_new_federation_runs_without_edits(run_cli: RunCli) -> None:
     output = run_cli("new", "loans", "--model", "logistic", "--from", *files)
     assert "Classification of 'outcome'" in output
     assert "Inputs   months, " in output
-    assert "'patient_id' identifies 250 persons" in output
+    assert "'patient_id' identifies 250 persons" in output  # `write` gives each person two rows
     assert "'comment': it is an identifier, or free text" in output
     table = read_federation(Path("loans/federation.toml")).table
     assert table is not None
@@ -128,6 +132,7 @@ def test_statistics_run_and_start_work_on_the_additive_model(run_cli: RunCli, ca
     assert "does not use train.learning_rate" in caplog.text
     assert set(summary["by_client"]["north"]["metrics"]) >= {"constant", "alone", "federated", "pooled", "personalized"}
     parent = Path("bucket").resolve().as_uri()
+    # `--rounds` did not change the file, which still has the default of 15 fitting rounds, plus the same six.
     assert "21 rounds" in run_cli("start", path, "--parent", parent, "--task", "table", "--verbose")
 
 
@@ -255,6 +260,7 @@ def test_row_numbers_are_detected_across_files(run_cli: RunCli) -> None:
 
 @pytest.mark.parametrize(("largest", "is_identifier"), [(1500, True), (10**7, False)])
 def test_row_numbers_with_gaps_differ_from_amounts(run_cli: RunCli, largest, is_identifier) -> None:
+    """600 amounts below 1,500 would repeat by chance, so distinct ones are row numbers. Below 10⁷, they would not."""
     numbers = np.random.default_rng(0).choice(largest, 600, replace=False)
     rows = [f"{number},{row % 7},{row % 2}" for row, number in enumerate(numbers)]
     Path("north.csv").write_text("\n".join(["place,months,relapse", *rows]))
@@ -281,6 +287,7 @@ def test_decimal_commas_and_detection_limits_are_numbers(run_cli: RunCli) -> Non
 def test_client_without_budget_is_left_out_of_the_counts(run_cli: RunCli) -> None:
     files = write("a", 100), write("b", 100, seed=1), write("c", 1000, seed=2)
     run_cli("new", "loans", "--model", "logistic", "--no-secure-aggregation", "--from", *files)
+    # Lower c's budget below ε = 1, the cost of the statistics.
     client_c = Path("loans/clients/c.toml")
     client_c.write_text(client_c.read_text().replace("epsilon = 5.0 ", "epsilon = 0.5 "))
     report = json.loads(run_cli("statistics", "loans/federation.toml", "--json"))
@@ -381,7 +388,7 @@ def test_check_counts_outliers_and_rows_per_person(run_cli: RunCli) -> None:
     assert report["columns"]["months"] == {"missing": 1, "outside": 1, "unreadable": 0}
     assert report["columns"]["purpose"]["outside"] == 1
     assert report["without_target"] == 1
-    assert report["people"] == {"patient_id": 4}
+    assert report["people"] == {"patient_id": 4}  # the largest number of rows of one person
     assert report["epsilon_of_most_rows"] > 3 * report["epsilon"]
     assert report["rows"] == report["trained"] + report["held_out"] + report["without_target"] == 302
 
