@@ -60,7 +60,7 @@ def fedbucket(task: Task) -> Prepared:
             np.frombuffer(buffer, np.uint8)[:] = np.frombuffer(data, np.uint8, count=len(buffer), offset=offset)
 
     store = CopyingStore(lambda: 0.0)  # the clock is irrelevant here
-    store.create("model", layout.dump(task.parts(0), {}))
+    store.create("model", layout.dump(task.parts(0), {}))  # number 0 is the global model, and clients count from 1
     for client, (arrays, _) in enumerate(task.received, start=1):
         store.create(str(client), layout.dump(arrays, {"client": str(client)}))
     counts = [examples(client) for client in range(1, task.clients + 1)]
@@ -97,6 +97,7 @@ def fedbucket(task: Task) -> Prepared:
     return aggregate, decode
 
 
+# Each entry returns the function to time, and a function that decodes its output into the model's weights.
 AGGREGATORS: dict[str, Callable[[Task], Prepared]] = {
     "fedbucket": fedbucket,
     "Flower aggregate": flower_aggregate,

@@ -37,13 +37,15 @@ def run_optimizer(strategy: Any, model: Vector, means: list[Vector]) -> list[Vec
     models = []
     for round_, mean in enumerate(means, start=1):
         # No server calls configure_train here, so set the state that it would set.
+        # Each `or` sets a starting value in round 1. After that, the strategy updates that value itself.
         if isinstance(strategy, FedAvgM):
             strategy.current_arrays = strategy.current_arrays or record(model)
         else:
             strategy.current_arrays = {"w": model}
             strategy.v_t = strategy.v_t or {"w": np.full_like(model, TAU**2)}
         if isinstance(strategy, FedAdam):
-            # Divide by the bias correction by which Flower multiplies the learning rate.
+            # Divide by the bias correction by which Flower multiplies the learning rate. Its exponent is
+            # `round_ + 1`, although its rounds already count from 1.
             first_moment_bias = 1 - BETA_1 ** (round_ + 1)
             second_moment_bias = 1 - BETA_2 ** (round_ + 1)
             strategy.eta = ETA * first_moment_bias / np.sqrt(second_moment_bias)

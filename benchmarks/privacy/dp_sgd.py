@@ -160,10 +160,12 @@ def work(system: str, network: str, seconds: float) -> dict[str, float]:
 
 
 def _measure_overheads(model: nn.Module, step_seconds: float) -> dict[str, float]:
+    """Return `slot_overhead` and `noise_share`, which the module's docstring defines."""
     from fedbucket.client.privacy.lattice import release_tensors
     from fedbucket.client.privacy.noise import system_normals
     from fedbucket.learners.neural.per_example.slots import count_slots
 
+    # The weights stand in for a step's sums of gradients, which have the same shapes.
     sums = {name: parameter.detach().double().numpy() for name, parameter in model.named_parameters()}
     start = time.process_time()
     release_tensors(sums, noise_sd=1.0, normals=system_normals)
@@ -220,7 +222,7 @@ def main(
         "repeats": repeats,
         "expected_batch": BATCH,
         "torch": torch.__version__,
-        "opacus": OPACUS[0],
+        "opacus": OPACUS[0],  # the pinned requirement, "opacus==VERSION"
     }
     publish({"rows": rows, "conditions": conditions}, out)
 

@@ -1,4 +1,7 @@
-"""The rules for closing a round (quorum, deadline and void rounds), including their boundaries."""
+"""The rules for closing a round (quorum, deadline and void rounds), including their boundaries.
+
+A closed round's *cohort* lists the updates to average, which are its *members*. A *void* round has none.
+"""
 
 from itertools import product
 

@@ -14,6 +14,8 @@ from benchmarks.training.bridge import CLIENTS, accuracies, write_federation
 from fedbucket.protocol.weights import layout
 
 ROOT = Path(__file__).parents[2]
+# The client has 12 arrays, so that sorting by name would put arr_10 before arr_2. Its "lr" gets the value of
+# "learning-rate" in pyproject.toml, because the bridge treats the two as synonyms.
 NUMPY_CLIENT = """
 import numpy as np
 from flwr.client import ClientApp, NumPyClient

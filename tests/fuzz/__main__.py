@@ -72,6 +72,7 @@ def fuzz(target: str, flags: list[str]) -> None:
     """Hand this process over to libFuzzer."""
     import atheris
 
+    # Only modules that are first imported here are instrumented, so this file imports the targets inside functions.
     with atheris.instrument_imports(include=["fedbucket.protocol", "json", "tomllib"]):
         from tests.fuzz.targets import TARGETS
 

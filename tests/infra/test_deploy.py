@@ -13,6 +13,7 @@ from tests.infra.terraform import INFRA, blocks, text_of
 
 AZURE_LIBRARIES_SCRIPT = (INFRA.parent / "deploy" / "azure-libraries.sh").read_text(encoding="utf-8")
 HOW_TO = INFRA.parent / "docs" / "how-to"
+# The lines of the guide's command blocks.
 LINES = [
     line
     for block in re.findall(r"^```text\n(.*?)^```$", DEPLOY, re.MULTILINE | re.DOTALL)
@@ -95,6 +96,7 @@ def test_the_libraries_are_for_the_python_that_azure_runs():
 
 def test_every_alert_is_documented():
     text = " ".join(path.read_text(encoding="utf-8") for path in INFRA.glob("modules/*/*.tf"))
+    # In the Terraform files, only alerts and these IAM conditions have a `title`.
     iam_condition_titles = {"one bucket", "tickets", "updates and withdrawals", "ledger entries"}
     titles = set(re.findall(r'title += "([^"]+)"', text)) - iam_condition_titles
     listed = re.search(r"## Alerts\n(.*?)\n## ", (HOW_TO / "operate.md").read_text(encoding="utf-8"), re.DOTALL)

@@ -43,7 +43,7 @@ def test_every_interleaving_keeps_the_invariants(race: Race):
 )
 def test_skipping_equivalent_interleavings_loses_no_outcome(name: str):
     reduced = explore(RACES[name])
-    full = explore(RACES[name], every_call)
+    full = explore(RACES[name], every_call)  # tries a switch between the functions at every store call
     assert reduced.ends == full.ends
     assert reduced.states < full.states
 

@@ -61,6 +61,7 @@ def truncate(federation):
 
 
 def restore_a_backup(federation):
+    """Return alder's ledger, releases and records of unmasking to their state after round 0."""
     truncate(federation)
     for round_ in (1, 2):
         federation.states["alder"].remove(str(keys.Release("orchard", round_)))
@@ -162,4 +163,5 @@ def test_rollback_after_the_charge_leaves_no_gap(federation):
     with pytest.raises(LedgerError):
         rounds.train(warm_copy(client, normals=restore_and_draw), "orchard", ROUND)
     assert not exists(federation.parent_bucket, str(keys.Answer("orchard", "alder", ROUND)))
+    # Only the restored entries remain. An entry at the cached, later position would have left a gap.
     assert Ledger(federation.states["alder"], "data").chain().length == OPENING_ENTRIES + ENTRIES_PER_ROUND

@@ -1,4 +1,8 @@
-"""A private update has the noise that was charged, and its privacy statement is correct."""
+"""A private update has the noise that was charged, and its privacy statement is correct.
+
+The *statement* is metadata in which an update describes its noise. The federation's methods, such as `train` and
+`statement`, act on the client alder and on round 0 by default.
+"""
 
 import json
 import logging
@@ -214,6 +218,7 @@ def test_non_finite_update_is_zeroed_and_only_logged(
 
 def test_no_two_clients_and_no_two_rounds_share_any_noise():
     federation = wide_federation("example", {"weight": np.zeros((SIDE, SIDE))}).run_rounds(2)
+    # Training changes nothing, so an upload is the round's model plus noise. Model 0 is all zeros.
     before = layout.load(federation.models[1])["weight"]
     noises = [uploaded_weights(federation, client, 0)["weight"].ravel() for client in PAIR]
     noises += [(uploaded_weights(federation, client, 1)["weight"] - before).ravel() for client in PAIR]
@@ -306,12 +311,12 @@ def test_batch_norm_is_refused_before_a_charge(tmp_path: Path):
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_malformed_examples_are_refused_before_a_charge(tmp_path: Path, mechanism: str):
-    pairs = """
+    text_in_inputs = """
     train_data = data
     def data(source, split):
         return [((x, "text"), y) for x, y in train_data(source, split)]
     """
-    federation = federation_with_task(tmp_path, agreed_settings(mechanism), pairs)
+    federation = federation_with_task(tmp_path, agreed_settings(mechanism), text_in_inputs)
     with pytest.raises(TaskError, match=r"task\.py: data\(.*\) gave a first example of \(\(a tensor"):
         federation.train()
     assert federation.charges() == []
@@ -392,6 +397,7 @@ def test_privacy_statement_is_correct(unit: str, theta: float, time: float):
         assert statement["sigma"] == pytest.approx(debiased_sd / math.sqrt(growth), rel=1e-12)
         assert statement["epsilon_round"] == pytest.approx(gaussian_epsilon([z]), rel=1e-9)
         assert statement["epsilon_federation"] == pytest.approx(gaussian_epsilon([z] * (round_ + 1)), rel=1e-9)
+    # `statement` is now that of the last round, by which the whole ε is spent.
     assert statement["epsilon_federation"] == pytest.approx(EPSILON, rel=1e-6)
 
 
@@ -426,13 +432,14 @@ def test_dp_sgd_statement_is_correct():
         assert statement["delta"] == DELTA
         event = (statement["sampling_probability"], statement["noise_multiplier"], statement["steps"])
         assert statement["sampling_probability"] == 0.5
-        assert statement["steps"] == 2
+        assert statement["steps"] == 2  # one epoch takes 1 / sampling_probability steps
         assert statement["epsilon_round"] == pytest.approx(oracle_epsilon([], [event]), rel=1e-6)
         assert statement["epsilon_federation"] == pytest.approx(oracle_epsilon([], [event] * (round_ + 1)), rel=1e-3)
     assert 0.97 * EPSILON < statement["epsilon_federation"] <= EPSILON
 
 
 def test_statement_omits_other_federations():
+    """`with_history` adds another federation's charge to alder's ledger."""
     federation = with_history(PrivateFederation(agreed_settings("example"))).opened()
     federation.train()
     z = federation.statement()["noise_multiplier"]
@@ -446,7 +453,7 @@ def test_wrong_statement_is_rejected(mechanism: str):
     federation.train()
     weights, metadata = federation.update()
     statement = federation.statement()
-    assert outcome(federation, "alder") == (None, "accepted")
+    assert outcome(federation, "alder") == (None, "accepted")  # the rejection code, and the outcome
     wrong_values = {
         "mechanism": "none",
         "unit": "example" if mechanism == "client" else "client",
@@ -466,7 +473,7 @@ def test_wrong_statement_is_rejected(mechanism: str):
         json.dumps(statement)[:-1],
         json.dumps(statement | {"sigma": math.nan}),
     ]
-    for text in [None, *texts]:
+    for text in [None, *texts]:  # None omits the statement
         fresh_run = PrivateFederation(agreed_settings(mechanism)).opened()
         forged_metadata = {name: value for name, value in metadata.items() if name != "privacy"}
         forged_metadata["client"] = "birch"

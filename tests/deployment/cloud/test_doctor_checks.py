@@ -46,6 +46,8 @@ def run_check(settings, check):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("ignored_on", [(), ("PUT", "POST"), ("POST",)], ids=["never", "always", "multipart"])
 def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
+    """S3 refuses an overwrite through If-None-Match: on a PUT, or on the POST that ends a multipart upload."""
+
     def drop_condition(request):
         if request.method in ignored_on:
             request.headers.pop("if-none-match", None)
@@ -64,7 +66,7 @@ def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
                 assert result.exit_code == 0
                 assert "If-None-Match" not in result.stderr
         stored_keys = [info.key for info in open_store(proxy.url).list("")]
-        assert not any("probe-" in key for key in stored_keys)
+        assert not any("probe-" in key for key in stored_keys)  # the check has removed its test objects
         verdict = run_check(client, "conditional writes")
         if ignored_on:
             assert stored_keys == []
@@ -113,7 +115,7 @@ def test_the_doctor_reads_training_data_in_a_bucket(tmp_path):
         ("birch.key", True, False),
         ("missing.key", True, False),
         (None, True, False),
-        ("alder.key", False, None),
+        ("alder.key", False, None),  # before the start, there is no roster to compare with
         ("missing.key", False, False),
     ],
 )

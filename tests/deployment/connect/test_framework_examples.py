@@ -19,7 +19,7 @@ def keep_one_site(text):
     """Rewrite a settings file for a study of 12 rounds with one site and no secure aggregation."""
     settings = tomllib.loads(text)
     if "rounds" not in settings:  # a site's file, not federation.toml
-        return text.replace("\nkey =", "\n# key =")
+        return text.replace("\nkey =", "\n# key =")  # comments out the key for secure aggregation
     del settings["secure_aggregation"]
     north = {"id": "north", "examples": settings["client"][0]["examples"]}
     settings["round"]["quorum"] = 1
@@ -44,6 +44,7 @@ def test_example_learns(tmp_path, monkeypatch, script, library, least_accuracy):
     subprocess.run([*command, "new"], cwd=tmp_path, check=True)
     study_folder = next(tmp_path.glob("*/federation.toml")).parent
     study_folder.rename(tmp_path / "loop")  # where `Federation` expects it
+    # The file is small even for LoRA, because it leaves out the frozen encoder.
     assert (tmp_path / "loop/initial.safetensors").stat().st_size < 20_000
     federation = Federation(tmp_path, edit=keep_one_site)
     with ThreadPoolExecutor() as pool:

@@ -36,6 +36,7 @@ def test_image_study_gives_a_model_a_report_and_predictions(encoders, tmp_path):
         write_images(site, 40, seed)
     for site in (sites[0], tmp_path / "new"):
         (site / "blue/broken.jpg").write_text("no image")
+    # Without the option, `new` suggests it.
     assert "--images" in text(run("new", study, "--from", *sites))
     proposed = text(run("new", study, "--images", "--encoder", encoders["image"], "--from", *sites))
     assert POOR_MODEL_WARNING not in proposed
@@ -70,6 +71,7 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
     out = tmp_path / "run"
     empty = [f"E{row},50,,{urgent}" for row, urgent in enumerate(["no", "yes"] * 20)]
     path.write_text("\n".join([path.read_text(), *empty]))
+    # An empty --person stops `new` from detecting patient_id as the column of persons.
     options = ("--text", "note", "--target", "urgent", "--person", "", "--no-privacy", "--encoder", encoders["text"])
     run("new", study, *options, "--from", path)
     checked = read_json("check", study / "clients/north.toml")
@@ -86,6 +88,7 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
 
 
 def test_manifest_makes_the_person_the_privacy_unit(encoders, tmp_path):
+    """A manifest is a CSV file that lists images. Its 120 images belong to 30 persons, too few for the noise."""
     paths = write_images(tmp_path / "files", 40)
     lines = [f"{path.relative_to(tmp_path)},P{row % 30},{path.parent.name}" for row, path in enumerate(paths)]
     manifest = tmp_path / "north.csv"
@@ -127,12 +130,14 @@ def test_consortium_classifies_texts_with_local_encoders(encoders, tmp_path):
         files.append(write_notes(tmp_path / name / "rows.csv", 700, seed))
     options = ("--text", "Note", "--target", "urgent", "--person", "", "--include", "age >= 18", "--encoder", original)
     run("new", tmp_path / "notes", *options, "--from", *files)
+    # A target with too many rare values is refused.
     assert "classes in 'age'" in text(
         run("new", tmp_path / "ages", "--text", "note", "--target", "age", "--from", files[0])
     )
     # The encoder leaves the path that the study records, so each site must name its local copy.
     copy = original.rename(tmp_path / "copy")
     for path in (*tmp_path.glob("*/client.toml"), *tmp_path.glob("*/function.toml")):
+        # `multiline` is needed because some notes contain line breaks.
         path.write_text(f"encoder = '../copy'\nfile = {{ multiline = true }}\n{path.read_text()}")
     settings = grove.start(table=read_federation(tmp_path / "notes/federation.toml").table.model_dump(mode="json"))
     assert "frozen encoder" in text(grove.approve("alder"))

@@ -14,7 +14,7 @@ def trained(tmp_path_factory):
     @cache
     def run(model, target):
         with pytest.MonkeyPatch.context() as patch, seed_noise((model, target)):
-            patch.setattr("fedbucket.local.run.Pool", Simulator)
+            patch.setattr("fedbucket.local.run.Pool", Simulator)  # runs the clients in this process
             return run_study(tmp_path_factory.mktemp("study"), model, target)
 
     # The defaults are filled in outside the cache, so that trained() and trained("additive") share one run.

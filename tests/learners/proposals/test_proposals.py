@@ -22,6 +22,7 @@ from tests.support.learners.members import MEMBERS, SITES
 
 EXACT = {"privacy": {"mechanism": "none"}}
 SURVIVAL = RegressionRequest(time="months", event="died", group="sex", grid=(12, 24))
+# Names such as "AGE", "f" and "SEX" differ in case from the files, because a request may use any case.
 SCORE = Score(link="logit", coefficients={"AGE": 0.02, "sex": {"f": 0.1}})
 
 
@@ -104,6 +105,7 @@ def test_a_schema_gives_the_regression_that_its_files_give(draft, files, tmp_pat
 
 
 def test_the_earlier_outcome_is_no_input_unless_it_is_asked_for(draft):
+    """The draft's outcome is its last column, "readmitted"."""
     assert list(propose(draft, PredictionRequest(), target="died").table.features) == ["age", "months", "sex"]
     asked = propose(draft, RegressionRequest(inputs=["readmitted", "age"]), target="died")
     assert list(asked.table.features) == ["age", "readmitted"]
@@ -115,7 +117,8 @@ def test_a_count_gets_a_small_epsilon_unless_one_is_set(draft):
 
 
 def test_an_exact_regression_needs_every_member(draft):
-    settings = propose(draft | {"round": {"deadline": "1h"}}, RegressionRequest(), EXACT)
+    draft_without_quorum = draft | {"round": {"deadline": "1h"}}
+    settings = propose(draft_without_quorum, RegressionRequest(), EXACT)
     assert settings.round.quorum == len(SITES)
     assert Counter(planned.kind for planned in kind_of(settings).plan) == {"moments": 2, "fit": 10}
 
@@ -127,9 +130,9 @@ def test_an_exact_regression_needs_every_member(draft):
         (StatisticsRequest(only_counts=True, by="sex"), {}, "by"),
         (StatisticsRequest(), {"include": ["height > 3"]}, "include"),
         (StatisticsRequest(), {"include": ["age > 50", "age < 40"]}, "include"),
-        (PredictionRequest("trees"), {}, "model"),
-        (PredictionRequest("mlp"), {}, "model"),
-        (PredictionRequest("forest"), {}, "model"),
+        (PredictionRequest("trees"), {}, "model"),  # has no differential privacy
+        (PredictionRequest("mlp"), {}, "model"),  # can be proposed only from data files
+        (PredictionRequest("forest"), {}, "model"),  # does not exist
         (PredictionRequest(), {"target": "height"}, "target"),
         (RegressionRequest(), {"target": "months"}, "bounds"),
         (RegressionRequest(family="poisson"), {}, "family"),

@@ -1,7 +1,7 @@
 """Studies stored by earlier releases show their answer on the page, in the terminal and in the exports.
 
 The *answer* is the headline result. The studies are fixtures of tests/compatibility, named by the commit that wrote
-them.
+them. A study whose name ends in "-exact" has no differential privacy.
 """
 
 import base64
@@ -52,7 +52,7 @@ def unpack(tmp_path, monkeypatch):
     def unpack(name, commit=DEFAULT_COMMIT, state="finished"):
         with open_fixture(f"{commit}/{name}-{state}") as content:
             content.extractall()
-        if name in COUNTING:
+        if name in COUNTING:  # run by `fedbucket statistics`, which writes into a subfolder
             return str(next(Path("run").glob("study-counts-*")))
         return "run"
 
@@ -156,8 +156,8 @@ def test_the_live_page_of_a_statistics_study_has_its_table(unpack):
     with page_server(lambda: read_recorded_run(folder), pause=1) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         try:
-            with urlopen(f"http://127.0.0.1:{server.server_port}/") as answer:
-                assert "Median (IQR)" in answer.read().decode()
+            with urlopen(f"http://127.0.0.1:{server.server_port}/") as response:
+                assert "Median (IQR)" in response.read().decode()
         finally:
             server.shutdown()
 
@@ -172,6 +172,7 @@ def test_an_unfinished_study_has_no_answer_and_exports_no_document(unpack):
 
 @pytest.mark.parametrize(("commit", "warning_count"), [("d0f592f", 1), (DEFAULT_COMMIT, 0)])
 def test_a_private_regression_of_version_1_is_warned_of_once(commit, warning_count, unpack):
+    """Only the older commit, d0f592f, stored a study with version 1 of the regression method."""
     warnings = read_recorded_run(unpack("glm", commit)).result.warnings
     assert sum("version 1" in warning for warning in warnings) == warning_count
 

@@ -96,6 +96,7 @@ def test_a_result_opens_without_the_earlier_models(tmp_path):
     archive.create(key, store.read(key))
     results = kind.read_results(archive, settings.total_rounds)
     assert results == kind.read_results(store, settings.total_rounds)
+    # The field is True or None. It is never False, because equal counts do not prove that the rows stayed the same.
     assert results["row_flow"]["rows_changed"] is None
 
 
@@ -104,6 +105,7 @@ def test_shift_is_detected_and_noise_is_not(shift_in_sds, alarms):
     learner = learner_of(table_settings(rounds=12, table=schema(PATIENTS, method=2)))
     fit_rounds = [index for index, planned in enumerate(learner.plan) if planned.kind == "fit"]
     last_unchanged_round = fit_rounds[5]
+    # These are the numbers of the earlier models whose row counts are compared with those of the final model.
     compared_models = list_compared_models(learner.plan, len(learner.plan))
     random = np.random.default_rng(0)
     alarm_count = 0
@@ -112,6 +114,7 @@ def test_shift_is_detected_and_noise_is_not(shift_in_sds, alarms):
         states = {fit_rounds[0]: initial_state}
         for round_ in fit_rounds:
             # One count per reason for leaving a row out, and lastly the count of used rows.
+            # Only changes matter, so the true counts start at 0. The unit is one standard deviation of the noise.
             counts = random.standard_normal(len(FATES))
             if round_ > last_unchanged_round:
                 counts[-1] += shift_in_sds

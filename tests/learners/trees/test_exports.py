@@ -75,7 +75,7 @@ def test_importances_equal_the_gains_that_xgboost_reads():
     total_gain = sum(gains.values())
     shares = {name: gain / total_gain for name, gain in gains.items()}
     assert model.importances == pytest.approx(shares, rel=1e-4)
-    assert list(model.importances)[-1] == "ward"
+    assert list(model.importances)[-1] == "ward"  # sorted largest first, and `generate` gives it the least effect
 
 
 @pytest.mark.parametrize("name", ["model.losses", "model.increments"])

@@ -1,4 +1,9 @@
-"""The report page claims no more than the sample size, the privacy bound and the run support."""
+"""The report page claims no more than the sample size, the privacy bound and the run support.
+
+The runs and their numbers are made up in tests/support/reports/report_runs.py. Each is a pair (summary, rounds), with
+ten sites, 40 rounds and 449 test rows. `private` has a budget of ε = 4. In `evenly_spread`, the federated accuracy is
+92.6 %, the local-only ones are 90.0 % to 92.7 %, and the intervals of the gains are ±3 points.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +73,7 @@ def test_largest_losses_are_named_first() -> None:
         constant={"accuracy": 0.1},
     )
     text = page_with_changes(plain(), **scores).text
+    # The intervals are ±2 points here, and the last four sites lead by 2.1 to 2.7 points.
     assert "Ten sites do better with a local-only model (four of them significantly): client-10 (−2.7)," in text
 
 
@@ -111,6 +117,7 @@ def test_the_factor_of_the_guarantee_is_never_rounded_down(epsilon: float, facto
 
 
 def test_exhausted_budget_is_stated() -> None:
+    """The remaining 0.0001 is rounded down to three decimals, and so counts as nothing."""
     assert "Each site has spent its whole budget: ε = 4 (unit" in (
         page_with_changes(private(), privacy=make_privacy(names(10), spent=(3.9999,))).text
     )
@@ -161,7 +168,7 @@ def test_small_group_size_below_a_curve_gets_a_notice() -> None:
 
 def test_delta_is_never_understated() -> None:
     text = page_with_changes(private(), privacy=make_privacy(names(10)) | {"delta": 6e-5}).text
-    assert "plus 1 in 16 666." in text
+    assert "plus 1 in 16 666." in text  # 1/δ = 16 666.7, rounded down
 
 
 def test_limited_report_names_members_that_took_no_part() -> None:

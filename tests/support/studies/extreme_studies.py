@@ -45,6 +45,7 @@ numerics = st.builds(
     st.just({}) | st.fixed_dictionaries({"centre": numbers, "scale": magnitudes}),
     st.just({}) | st.fixed_dictionaries({"missing": numbers | st.just("column")}),
 )
+# Inclusion criteria: none, or one that no ORDINARY row meets but an extra row can meet.
 criteria = st.sampled_from([{}, {"age": {"at_least": 97.0, "at_most": 97.0}}, {"ward": {"one_of": ["rare"]}}])
 
 
@@ -89,6 +90,7 @@ def studies(draw, model):
     }
     if family == "poisson":
         sections["glm"]["exposure"] = "days"
+    # A report publishes figures instead of a model. Of the reports, only statistics also exist with method 1.
     is_method_1_statistics = model == "statistics" and table["method"] == 1
     if MODELS[model].is_report and not is_method_1_statistics:
         table |= {"method": 2, "per_site": draw(st.booleans())}

@@ -112,6 +112,7 @@ class MemberFolders:
         self.bucket.create(str(keys.Members(NAME, list_number)), members.to_bytes())
 
     def member(self, client):
+        """Return the member with the settings of its function.toml, which has the real URLs."""
         folder = self.root / client
         settings = read_client(folder / "function.toml")
         return member_of(deployed(settings, folder, folder / "cache", "test", is_function=False), folder, "test")
@@ -121,7 +122,13 @@ class MemberFolders:
         return read_members(self.bucket, NAME).fingerprint
 
     def start(self, study="first", terms=None, model=None, task=BUILT_IN["table"], **sections):
-        """Propose a study, and return its settings. `terms` overrides fields of the [study] section."""
+        """Propose a study, and return its settings.
+
+        Args:
+            terms: overrides fields of the [study] section.
+            model: the content of the initial model's file. By default, it is built from `task`.
+            sections: replace whole sections of the settings.
+        """
         study_section = {"purpose": "Who falls ill?", "members_sha256": read_members(self.bucket, NAME).sha256}
         study_section |= terms or {}
         content = {

@@ -1,4 +1,7 @@
-"""A cell of an extract depends on no other row and not on the host, and reads like the same cell of a CSV file."""
+"""A cell of an extract depends on no other row and not on the host, and reads like the same cell of a CSV file.
+
+An *extract* is the file cohort.parquet, which holds the result of an SQL query. `cells()` returns its column x.
+"""
 
 import csv
 import json
@@ -56,7 +59,7 @@ def test_large_identifiers_stay_distinct_beside_a_null(extract, database, kind):
     values = ", ".join(f"({identifier})" for identifier in identifiers)
     database.execute(f"CREATE TABLE t (x {kind}); INSERT INTO t VALUES (NULL), {values}")
     extract(database.url, "SELECT x FROM t")
-    assert parsed({}).keys == ["", *identifiers]
+    assert parsed({}).keys == ["", *identifiers]  # a column outside the schema is an identifier
 
 
 @pytest.mark.parametrize("kind", ["NUMERIC", "NUMERIC(8, 3)", "DOUBLE PRECISION", "REAL"])
@@ -83,7 +86,7 @@ POSTGRESQL_VALUES = [
     ("DATE '2024-03-04'::text", pa.string(), "2024-03-04"),
     ("TIME '23:30'", pa.string(), "23:30:00"),
     ("TIMETZ '23:30+02'", pa.string(), "23:30:00+02:00"),
-    ("INTERVAL '1 day 12 hours'", pa.string(), "1.5"),
+    ("INTERVAL '1 day 12 hours'", pa.string(), "1.5"),  # in days
     ("'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11'::uuid", pa.string(), "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"),
     ("'\\x00ff'::bytea", pa.string(), "00ff"),
     ("ARRAY[1.5, NULL]", pa.string(), '["1.5", null]'),
@@ -104,7 +107,7 @@ def test_postgresql_types_ignore_server_and_host_settings(extract, postgresql, z
         host.setenv("PGTZ", zone)
         time.tzset()
         extract(postgresql.url, query)
-    time.tzset()
+    time.tzset()  # returns to the original time zone
     table = parquet.read_table("cohort.parquet")
     written = [(column.type, column[0].as_py()) for column in table.columns]
     assert written == [(kind, value) for _, kind, value in POSTGRESQL_VALUES]
@@ -127,7 +130,7 @@ def draw_patients(rows):
 
 @pytest.mark.lengthy
 def test_extract_and_csv_give_the_same_study(extract, database, monkeypatch):
-    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)  # runs the clients in this process
     monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
     kinds = {"patient_id": "BIGINT", "dose": "NUMERIC(6, 3)", "weight": "DOUBLE PRECISION", "smokes": "BOOLEAN"}
     kinds |= {"seen": "DATE", "arrived": "TIMESTAMP", "recorded": "TIMESTAMPTZ", "relapse": "TEXT"}

@@ -73,6 +73,7 @@ def append_large_array(name, dtype):
 def test_an_archive_of_another_shape_is_not_expanded(client):
     append_large_array("w", np.float32)
     assert "expected (3,)" in run_capped("client", "submit", client, "trained.npz")
+    # `new` has no agreed shape to compare with, so it tries to load the array.
     assert "does not fit into memory" in run_capped(
         "new", "other", "--weights", "trained.npz", "--client", "a=1", "--client", "b=1"
     )
@@ -105,6 +106,7 @@ def test_a_wide_file_is_refused_from_its_header():
 
 @pytest.mark.parametrize(("columns", "limit"), [(2500, "2,000"), (20_001, "20,000")])
 def test_a_wide_frame_is_refused_before_its_rows_are_surveyed(monkeypatch, columns, limit):
+    """A study may use at most 2,000 columns, and a table may have at most 20,000, used or not."""
     monkeypatch.delattr(trial_sites, "Sites")  # so that any attempt to survey the rows fails
     with pytest.raises(FedbucketError, match=f"at most {limit} columns"):
         fedbucket.new(pd.DataFrame(np.zeros((9, columns))).add_prefix("gene"), sites=3)

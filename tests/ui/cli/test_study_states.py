@@ -119,7 +119,7 @@ def test_client_permissions_show_only_known_decisions(grove):
     store = restrict_access(grove.bucket, read=("grove/public/", "grove/updates/alder/"), create=())
     decisions = {study: status_of(store, f"grove.{study}", None).decisions for study in STUDIES}
     assert [(entry.client, entry.state) for entry in decisions["waiting"]] == [("alder", "approved")]
-    assert [entry.code for entry in decisions["declined"]] == [None, "budget"]
+    assert [entry.code for entry in decisions["declined"]] == [None, "budget"]  # alder approved, and birch declined
 
 
 def test_two_studies_of_one_bucket_are_compared(place):
@@ -168,17 +168,19 @@ def test_a_relayed_member_learns_that_its_update_was_rejected(tmp_path):
     grove.bucket.create(str(keys.Answer("grove.first", "birch", 0)), b"damaged")
     grove.step(2)
     for command in ("status", "watch", "studies"):
+        # Keys count rounds from 0, but these commands count from 1.
         assert "rejected in round 1: not-safetensors" in text(run(command, grove.file("birch")))
 
 
 def test_pruning_keeps_verification_and_ledgers(tmp_path):
     grove = MemberFolders(tmp_path)
+    # The members' budgets are for add-or-remove, so this study needs a separate ledger: --other-budget opens it.
     grove.start(privacy=PRIVACY | {"adjacency": "replace-one"})
     for client in ("alder", "birch"):
         grove.approve(client, "--other-budget", "5")
     grove.step(8)
     assert run("prune", grove.bucket.url, "--federation", "first", "--keep", "1", "--yes").exit_code == 0
-    assert read_json("verify", grove.bucket.url)["pruned"] == 4
+    assert read_json("verify", grove.bucket.url)["pruned"] == 4  # five rounds, of which one is kept
     for client in ("alder", "birch"):
         assert "grove.first: 4 removed" in run("client", "prune", grove.file(client), "--yes").output
         assert run("status", grove.file(client)).exit_code == 0

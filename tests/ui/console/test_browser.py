@@ -92,7 +92,7 @@ def test_member_approves_and_scores_by_keyboard(browser, folders):  # noqa: F811
     with serve_console(str(folders.file("alder"))) as console, browser.new_context(**screen) as context:
         person = Person(context, console.link, has_mouse=False)
         page = person.page
-        assert "secret" not in page.url
+        assert "secret" not in page.url  # the link's ?secret=… must not stay in the address bar
         person.check()
         person.follow("link", "Who falls ill?")
         person.follow("button", "Review and decide")
@@ -230,6 +230,7 @@ def test_six_studies_run_without_the_command_line(browser, tmp_path):  # noqa: F
             member.follow("link", "Studies", check_page=False)
             member.follow("button", re.compile("^Review by"), check_page=False)
             assert len(member.page.evaluate(_WORDS_IN_VIEW)) <= _MAX_WORDS_IN_VIEW
+            # No study may be flagged as having weaker protection than an earlier study.
             assert "Weaker" not in member.page.inner_text(".split")
             if is_first:
                 member.type("fingerprint", hospitals.members.fingerprint)
@@ -241,6 +242,7 @@ def test_six_studies_run_without_the_command_line(browser, tmp_path):  # noqa: F
             assert answer in member.page.inner_text(".answer")
         assert member.errors == coordinator.errors == []
         member.follow("link", "Studies")
+        # This is the share of lyon's privacy budget that remains after the six studies.
         assert "27 % left" in " ".join(member.page.inner_text("#budgets").split())
         coordinator.follow("link", "Studies")
         coordinator.follow("link", "Compare studies")

@@ -54,6 +54,7 @@ def predictions(page):
 
 @pytest.mark.parametrize("client", ["alder", "birch"])
 def test_upload_is_scored_like_predict_and_not_kept(folders, client, tmp_path, monkeypatch):
+    # The IDs are a spreadsheet formula and an HTML tag. The file has semicolons and a decimal comma.
     content = b"id;age;smoker\n=1+1;71,5;yes\n<b>;33;no\n"
     table = tmp_path / "new.csv"
     table.write_bytes(content)
@@ -150,7 +151,7 @@ def test_void_rounds_do_not_count_as_training(monkeypatch):
 
 
 def test_the_score_pages_say_that_a_study_ended_early(alder, tmp_path):
-    assert "ended early" not in text(alder.get("score"))
+    assert "ended early" not in text(alder.get("score"))  # the fixture's study ran to its end
     folders = MemberFolders(tmp_path)
     folders.start(rounds=6)
     for client in ("alder", "birch"):
@@ -159,5 +160,6 @@ def test_the_score_pages_say_that_a_study_ended_early(alder, tmp_path):
     folders.step(5)
     run("stop", "--parent", folders.bucket.url, "--yes")
     stopped = ConsoleUser(folders.file("alder"))
+    # This study's only input is "smoker", and its level 1 is "yes".
     for page in (stopped.get("score"), stopped.post("score/case", input0="1")):
         assert re.search("ended early: the coordinator stopped it.* is unfinished and was never evaluated", text(page))

@@ -25,9 +25,11 @@ from tests.support.learners import sensitivity
 from tests.support.learners.additive_sites import INPUTS, draw, fit_sites
 
 WIDE = {f"x{index}": NUMERIC for index in range(18)}
+PAIR_ROUNDS = 17  # 2 to select the pairs, and 15 to fit them
 
 
 def sites_with_interactions(classes=2):
+    """Return two sites' rows, with the true pairs age × dose and age × ward. `level` is a site's intercept."""
     return {
         "a": draw(2000, seed=0, classes=classes, level=0, interaction=1.0),
         "b": draw(2000, seed=1, classes=classes, level=-1, interaction=1.0),
@@ -36,7 +38,7 @@ def sites_with_interactions(classes=2):
 
 @cache
 def fit_with_pairs(classes, noise_sd=1.3):
-    return fit_sites(sites_with_interactions(classes), classes, noise_sd, pair_rounds=17)
+    return fit_sites(sites_with_interactions(classes), classes, noise_sd, pair_rounds=PAIR_ROUNDS)
 
 
 def quality(model, classes=2):
@@ -71,6 +73,7 @@ def test_pair_rounds_follow_the_settings_within_the_budget(table, changes, pair_
     settings = table_settings(**{"table": table, "examples": 1000} | changes)
     plan = learner_of(settings).plan
     assert len(plan) == settings.total_rounds == 9 + pair_rounds
+    # The rounds on training rows divide the whole privacy budget among themselves.
     assert sum(planned.share for planned in plan if not planned.held_out) == pytest.approx(1, abs=1e-12)
 
 
@@ -100,7 +103,7 @@ def test_fit_survives_void_rounds(void, has_pairs):
     def absent_sites(round_, kind):
         return ["a", "b"] if round_ in void else []
 
-    model, _ = fit_sites(sites_with_interactions(), pair_rounds=17, absent=absent_sites)
+    model, _ = fit_sites(sites_with_interactions(), pair_rounds=PAIR_ROUNDS, absent=absent_sites)
     assert bool(model.predictor.pairs) == has_pairs
     assert quality(model) > (0.76 if has_pairs else 0.68)
 
@@ -172,12 +175,13 @@ def largest_move_under_any_pairs(classes):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("classes", [0, 2])
 def test_sensitivity_bound_holds_for_any_model_and_pairs(classes):
-    assert sensitivity.measure_sensitivities(small_learner(classes), 16).max() <= 1
+    assert sensitivity.measure_sensitivities(small_learner(classes), probes=16).max() <= 1
     assert 0.98 < largest_move_under_any_pairs(classes) <= 1
 
 
 @pytest.mark.lengthy
 def test_search_detects_underestimated_lengths(monkeypatch):
+    """The search above can fail: if the norms of the rows' features are 2 % too small, it finds a sum above 1."""
     measure_lengths = PairSums.measure_lengths
     monkeypatch.setattr(PairSums, "measure_lengths", lambda *arguments: 0.98 * measure_lengths(*arguments))
     assert largest_move_under_any_pairs(2) > 1
@@ -207,6 +211,6 @@ def test_model_is_independent_of_the_choice_of_eigenvectors(monkeypatch):
         return values, -vectors[::-1]
 
     monkeypatch.setattr(np.linalg, "eigh", mirrored)
-    _, state = fit_sites(sites_with_interactions(), pair_rounds=17)
+    _, state = fit_sites(sites_with_interactions(), pair_rounds=PAIR_ROUNDS)
     for name, tensor in state.items():
         assert tensor == pytest.approx(expected[name], rel=1e-6, abs=1e-9), name

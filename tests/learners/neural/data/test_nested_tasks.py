@@ -1,4 +1,8 @@
-"""Tasks as people write them: several inputs and outputs, rows of different lengths, collate(), pretrained layers."""
+"""Tasks as people write them: several inputs and outputs, rows of different lengths, collate(), pretrained layers.
+
+The first argument of `study` is the privacy: "none", "dp-sgd", "example" (a noised full-batch step, which protects one
+example) or "client" (a noised update, which protects a whole site).
+"""
 
 import weakref
 
@@ -18,7 +22,7 @@ from fedbucket.learners.neural.training import count_correct
 from fedbucket.protocol.errors import SettingsError, TaskError
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, train_rounds, trainer
 
-X, Y = separable()
+X, Y = separable()  # 96 rows of 4 inputs, and their binary labels
 
 
 class Pair(nn.Module):
@@ -157,6 +161,7 @@ def test_nested_task_has_scores_and_a_constant_baseline(kind):
 
 def test_ragged_rows_give_the_loss_of_the_padded_batch():
     def spread(output, target):
+        """Return a loss that is not a mean over rows, and so must see the whole batch at once."""
         return (output[:, 0] * target).std()
 
     module = Bag(4, 2)
@@ -207,7 +212,7 @@ def test_repeated_rows_of_an_example_count_once():
     fourfold = [(x.repeat(4, 1), y) for x, y in zip(X, Y, strict=True)]
     assert score(task, module, fourfold) == score(task, module, single)
     is_correct = module(X).argmax(1) == Y
-    assert count_correct(task, module, bags(), "cpu", np.arange(96)) == is_correct.sum()
+    assert count_correct(task, module, bags(), "cpu", slots=np.arange(96)) == is_correct.sum()
 
 
 @pytest.mark.parametrize("privacy", ["none", "client"])

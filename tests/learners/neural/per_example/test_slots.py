@@ -1,6 +1,9 @@
 """The assignment of rows to slots is secret, and reveals nothing about which rows are present.
 
 A slot is a position in a padded batch. Slots come in multiples of 16, the rows that vectorised kernels process at once.
+
+An array `slots` holds each slot's row number, or PADDING_SLOT. An *overflow* is a sample with more rows than slots. The
+privacy accounting allows for it with the probability OVERFLOW.
 """
 
 import itertools
@@ -23,13 +26,13 @@ from fedbucket.learners.neural.per_example.slots import (
 
 
 def test_each_row_has_one_slot_and_the_rest_is_padding():
-    slots = random_slots(135, 144, system_uniforms)
+    slots = random_slots(rows=135, slots=144, uniforms=system_uniforms)
     assert sorted(slots[slots != PADDING_SLOT]) == list(range(135))
     assert len(slots) == 144
 
 
 def test_all_assignments_are_equally_likely(generator):
-    draws = (random_slots(2, 4, generator.random) for _ in range(12_000))
+    draws = (random_slots(rows=2, slots=4, uniforms=generator.random) for _ in range(12_000))
     frequencies = Counter(map(tuple, draws))
     possible_assignments = list(itertools.permutations(range(4), 2))
     assert len(frequencies) == len(possible_assignments)
@@ -37,18 +40,18 @@ def test_all_assignments_are_equally_likely(generator):
 
 
 def test_overflow_leaves_all_slots_empty(generator):
-    assert (random_slots(17, 16, generator.random) == PADDING_SLOT).all()
+    assert (random_slots(rows=17, slots=16, uniforms=generator.random) == PADDING_SLOT).all()
 
 
 @pytest.mark.parametrize("declared", [1, 16, 135, 1000, 100_000])
 @pytest.mark.parametrize("rate", [1e-3, 0.1, 0.5, 0.999])
 def test_overflow_probability_is_within_the_accounted_bound(declared, rate):
-    slots = count_slots(declared, rate)
-    assert slots % 16 == 0
-    assert binom.sf(slots, declared, rate) <= OVERFLOW
-    if slots > 16:
+    slot_count = count_slots(declared, rate)
+    assert slot_count % 16 == 0
+    assert binom.sf(slot_count, declared, rate) <= OVERFLOW
+    if slot_count > 16:
         # The next smaller multiple of 16 must be too few.
-        assert binom.sf(slots - 16, declared, rate) > OVERFLOW, "no more than needed"
+        assert binom.sf(slot_count - 16, declared, rate) > OVERFLOW, "no more than needed"
 
 
 def test_full_batch_has_a_slot_for_every_row():

@@ -27,6 +27,7 @@ def _in_scratch(tmp_path, monkeypatch):
 
 
 def cli(*words, status=0):
+    # Without color=True, click would strip the escape sequences that one test looks for.
     result = CliRunner().invoke(main, list(map(str, words)), color=True, catch_exceptions=False)
     assert result.exit_code == status, result.output
     return result
@@ -160,8 +161,8 @@ def test_fix_does_not_guess_an_ambiguous_date():
     [
         ("outcome", lambda cell: cell.replace("dead", "died"), 'levels = { died = "dead" }'),
         ("sex", SEX_CODES.get, 'levels = { "6" = "female", "4" = "male" }'),
-        ("glucose", in_mg_per_dl, "factor = 0.0555"),
-        ("weight", lambda cell: f"{cell} kg", "accept = true"),
+        ("glucose", in_mg_per_dl, "factor = 0.0555"),  # 1/18, which converts back to mmol/L
+        ("weight", lambda cell: f"{cell} kg", "accept = true"),  # uses the column although it is unreadable
     ],
 )
 def test_check_fails_on_a_lost_class_or_column_until_it_is_declared(column, change, remedy):
@@ -194,7 +195,7 @@ def test_a_declared_file_trains_and_scores_as_a_clean_one(model):
     cli("run", "study/federation.toml", "--simulate", "--no-baselines", "--rounds", 2, "--out", "run")
     scores = cli("predict", "run", "north.csv", "--client", CLIENT, "--allow-out-of-range").stdout
     assert scores == cli("predict", "run", "clean.csv", "--allow-out-of-range").stdout
-    assert len(set(scores.splitlines())) > 100
+    assert len(set(scores.splitlines())) > 100  # a constant model would pass the comparison trivially
 
 
 def test_control_characters_from_files_are_escaped():
@@ -211,6 +212,7 @@ def test_control_characters_from_files_are_escaped():
 def test_implausible_times_fail_only_the_local_check(remedy):
     """The coordinator chooses the plausible range, so a refusal that it could see would let it probe a site's times."""
     file = write()
+    # The weights, 50 to 99, serve as follow-up times.
     cli("new", "study", "--time", "weight", "--event", "outcome=dead", "--from", file)
     settings = Path("study/federation.toml")
     settings.write_text(settings.read_text().replace("weight = {", "weight = { plausible = [0, 10],"))

@@ -1,4 +1,8 @@
-"""`fedbucket start` for a consortium: the first study, and those derived from it."""
+"""`fedbucket start` for a consortium: the first study, and those derived from it.
+
+The consortium is "cardio". The draft is named "readmission", and has ε = 4 and a quorum of 2. A *masked* study uses
+secure aggregation.
+"""
 
 import json
 
@@ -38,6 +42,7 @@ def study(parties, name="readmission"):
 
 @pytest.mark.parametrize(("line", "first_rule"), [("", "secret"), ('holdout = "inputs"', "inputs")])
 def test_secret_holdout_is_the_default(parties, line, first_rule):
+    """A first study keeps the older rule "inputs" if its draft names it. A derived study changes to "secret"."""
     (parties.root / "parent/federation.toml").write_text(DRAFT.replace('holdout = "secret"', line))
     output = parties.parent(FIRST)
     if first_rule == "secret":
@@ -61,8 +66,8 @@ def test_draft_becomes_a_masked_study_of_the_members(parties):
     }
     assert settings.study.purpose == "Audit"
     assert settings.study.members_sha256 == parties.members.sha256
-    assert settings.round.quorum == 3
-    assert count_honest_clients(settings) == 2
+    assert settings.round.quorum == 3  # raised for secure aggregation
+    assert count_honest_clients(settings) == 2  # by default, one of the three may collude with the parent
     assert settings.guarantee.epsilon == 4
     assert "all must approve" in output
     assert "plus computing time" in output
