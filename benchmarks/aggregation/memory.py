@@ -66,7 +66,7 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, num
     model = bucket.root / str(keys.Model(settings.name, 0))
     model.parent.mkdir(parents=True, exist_ok=True)
     model.write_bytes(header)
-    os.truncate(model, layout.size_of(header))
+    os.truncate(model, layout.size_of(header))  # extends the file with zeros to the size that the header describes
     updates = {client: str(keys.Answer(settings.name, client, 0)) for client in settings.roster}
     for key in updates.values():
         (bucket.root / key).parent.mkdir(parents=True)
@@ -87,6 +87,7 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, num
 
 
 def _describe_update(bucket: FileStore, client: str, key: str) -> StoredUpdate:
+    """Return an update's entry in the cohort. Its digest is a placeholder, which is never checked (see `Bucket`)."""
     info = bucket.stat(key)
     return StoredUpdate(
         client=client, key=key, version=info.version, size=info.size, sha256=sha256(b""), num_examples=100, norm=0.0

@@ -45,7 +45,7 @@ NAME = "masked"
 EXAMPLES = 100
 SETTINGS: dict[str, Any] = {
     "name": NAME,
-    "rounds": 40,
+    "rounds": 40,  # determines the noise per round; only round 0 is run
     "train": {"learning_rate": 1.0},
     "privacy": {
         "mechanism": "ornstein-uhlenbeck",
@@ -187,6 +187,7 @@ class _Round:
         np.testing.assert_allclose(model, self._sum / (EXAMPLES * len(self.present)), rtol=0, atol=1e-3)
 
     def _party(self, client: str) -> Party:
+        """Return what a client needs for masking: its key, and the round and model to which its secrets are bound."""
         binding = Binding(self.settings.sha256, round=0, model_sha256=sha256(self._model))
         return Party(self.settings, client, self._private_keys[client], binding)
 

@@ -34,7 +34,8 @@ def draw_site(events: float, is_survival: bool, generator: np.random.Generator) 
     the rows is censored before time 1.
     """
     true_risks = RISKS * events / RISKS.sum()
-    hazards = np.maximum(-np.log1p(-true_risks), 1e-12)  # solves risk = 1 − exp(−hazard), the risk by time 1
+    hazards = -np.log1p(-true_risks)  # solves risk = 1 − exp(−hazard), the risk by time 1
+    hazards = np.maximum(hazards, 1e-12)  # avoids a division by zero if `events` is 0
     times = generator.exponential(size=len(true_risks)) / hazards
     if is_survival:
         censoring = generator.uniform(0, 3, len(true_risks))
@@ -54,7 +55,7 @@ def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
     loss_without_event = RISKS**2
     expected_losses = true_risks * loss_with_event + (1 - true_risks) * loss_without_event
     truth["brier"] = expected_losses.mean()
-    if events:
+    if events:  # without events, the AUC and the sensitivity are undefined
         # wins[i, j] is 1 if row i has a higher predicted risk than row j, 1/2 for a tie, and otherwise 0.
         wins = (1 + np.sign(RISKS[:, None] - RISKS)) / 2
         # Each pair is weighted by the probability that row i has an event and row j has none.
@@ -89,6 +90,7 @@ def score_sites(
 
 
 def _contains(figure: Estimate | str | None, value: float) -> bool | None:
+    """Return whether the figure's interval contains `value`. A withheld figure (a text or None) gives None."""
     if not isinstance(figure, Estimate):
         return None
     low, high = figure.ends

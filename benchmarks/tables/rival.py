@@ -25,7 +25,7 @@ from fedbucket.tables.rows.encoding import Floats
 _PENALTIES = (1.0, 10.0, 100.0, 1000.0)  # the linear models' L2 penalties, relative to the loss summed over all rows
 _BOOSTING = None  # stands for gradient boosting, which has no penalty
 _FOLDS = 3
-_TWEEDIE_POWER = 1.5
+_TWEEDIE_POWER = 1.5  # between Poisson (1) and gamma (2); suits skewed amounts that may be 0
 
 
 def predict_rival(table: Table, sites: list[Columns], tests: list[Columns]) -> list[Floats]:
@@ -75,6 +75,7 @@ def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, target
             probabilities = np.zeros((len(test_inputs), len(table.classes)))  # the rows may lack a class
             probabilities[:, model.classes_] = model.predict_proba(test_inputs)
             return probabilities
+        # The Tweedie loss depends on the target's unit. Scaling to a mean of 1 keeps the penalties comparable.
         target_scale = targets.mean() if table.has_log_link else 1.0
         model.fit(inputs, targets / target_scale)
         return np.asarray(target_scale * model.predict(test_inputs)[:, None])

@@ -104,6 +104,7 @@ def run_with_accuracies(*accuracies: float | None, rounds: int | None = None, **
     ],
 )
 def test_patience_ends_a_run_without_improvement(accuracies: list[float | None], patience: int, end: tuple[str, int]):
+    """`end` is the reason for ending and the number of rounds that ran."""
     assert ending_of(run_with_accuracies(*accuracies, patience=patience)) == end
 
 
@@ -168,10 +169,11 @@ def test_summaries_do_not_depend_on_event_delivery(seed: int):
     assert summaries(undisturbed) == summaries(disturbed)
 
 
-# One round at a time.
+# One round at a time. In `Change`, `moved` is ‖new − old‖ and `old` is ‖old‖. A void round has the change None.
 
 
 def cohort(*clients: str, round_: int = 0, **metrics: float) -> Cohort:
+    """Return the record of a round that averages these clients' updates. Without clients, the round is void."""
     members = tuple(
         StoredUpdate(
             client=client,
@@ -231,7 +233,7 @@ def test_priority_of_stopping_reasons():
     assert summary_of(settings, worse, Change(moved=0.01, old=1), best=0.5).finished == "tolerance"
     assert summary_of(settings, worse, Change(moved=1, old=1), best=0.5).finished == "patience"
     assert summary_of(settings, worse, Change(moved=1, old=1), best=0.05).finished == "rounds"
-    assert summary_of(settings, cohort(round_=2), None, void_rounds=2).finished == "void"
+    assert summary_of(settings, cohort(round_=2), None, void_rounds=2).finished == "void"  # the third in a row
     assert summary_of(settings, cohort(round_=2), None, void_rounds=1).finished == "rounds"
     assert summary_of(settings, cohort(round_=1), None, void_rounds=1).finished is None
 

@@ -161,6 +161,7 @@ def test_epsilon_is_converted_to_the_budgets_delta(delta: float, epsilon: float)
 
 
 def test_dp_sgd_with_a_smaller_delta_is_accepted():
+    """A guarantee at δ = 1e-8 also holds at the budget's larger δ, so it needs no conversion."""
     strict = federation_settings(privacy=DP_SGD | {"delta": 1e-8})
     consent.check(at_delta(agreeing_to(strict), 1e-5), "orchard", strict)
 

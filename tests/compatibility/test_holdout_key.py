@@ -1,6 +1,8 @@
 """The secret key that chooses a study's held-out rows stays the same across an upgrade.
 
 A second split could put a row into both the training and the evaluation sums, so it would incur both privacy costs.
+
+A study without privacy uses a public key instead, which depends only on the site's id and the seed.
 """
 
 import pytest
@@ -11,6 +13,7 @@ from tests.compatibility.released_code import run_released
 from tests.support.checkout import ROOT
 
 # Both the release and the current code run this program, so it uses the release's import paths.
+# In the stored client.toml, file:///STUDY stands for the folder into which the study is unpacked.
 PRINT_KEYS = """
 from pathlib import Path
 from fedbucket.client.holdout_key import derive_holdout_key, public_holdout_key

@@ -72,6 +72,7 @@ def test_a_new_setting_or_value_needs_a_later_version(table):
     assert required_version(plain) == "0.2.0"
     newer = settings_with(table=TABLE | table, privacy={"mechanism": "none"})
     assert required_version(newer) == "0.3.0"
+    # A validation study embeds another study's model, whose [table] the members must be able to read too.
     assert required_version(plain, embedded_tables=[newer.table]) == "0.3.0"
 
 
@@ -86,6 +87,7 @@ def test_a_new_setting_or_value_needs_a_later_version(table):
     ],
 )
 def test_unknown_value_needs_the_current_version(section, change):
+    """No release accepts these values. They stand for future ones, and `model_copy` sets them without validation."""
     plain = settings_with()
     later = plain.model_copy(update={section: getattr(plain, section).model_copy(update=change)})
     assert required_version(later) == fedbucket.__version__

@@ -16,8 +16,8 @@ from tests.compatibility.make_fixtures import CLIENTS, EPSILON, READERS, ROUNDS,
 from tests.support.patience import WAIT_TIMEOUT
 
 FINISHED = [f"{commit}/finished" for commit in TASK_COMMITS]
-INTERRUPTED_WITH_DP = [f"{commit}/{name}" for commit in TASK_COMMITS for name in ("interrupted", "interrupted-dp-sgd")]
-INTERRUPTED = [*INTERRUPTED_WITH_DP, "a625a72c/masked-dp-sgd", "857a6ba/masked"]
+INTERRUPTED_UNMASKED = [f"{commit}/{name}" for commit in TASK_COMMITS for name in ("interrupted", "interrupted-dp-sgd")]
+INTERRUPTED = [*INTERRUPTED_UNMASKED, "a625a72c/masked-dp-sgd", "857a6ba/masked"]
 BUCKET = Path("run/buckets/parent/study")
 
 
@@ -67,6 +67,7 @@ def assert_finished_with_one_charge_per_round():
 
 @pytest.mark.parametrize("stored", FINISHED + INTERRUPTED, indirect=True)
 def test_json_outputs_match_the_earlier_version(stored):
+    """READERS holds the commands that read a run. printed.json holds their outputs under the earlier version."""
     earlier = json.loads(Path("printed.json").read_text())
     current = {name: json_output(*words) for name, words in READERS.items()}
     assert field_names(earlier) - field_names(current) == set()
@@ -117,7 +118,7 @@ def test_an_interrupted_run_resumes(stored):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("stored", [INTERRUPTED_WITH_DP[0], INTERRUPTED_WITH_DP[-1]], indirect=True)
+@pytest.mark.parametrize("stored", [INTERRUPTED_UNMASKED[0], INTERRUPTED_UNMASKED[-1]], indirect=True)
 def test_lost_upload_is_resent_without_new_noise(stored):
     update = BUCKET / "updates/hospital-a/000001.safetensors"
     content = update.read_bytes()

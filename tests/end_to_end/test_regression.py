@@ -28,7 +28,7 @@ RUN = ["run", "study/federation.toml"]
 def cli(tmp_path, monkeypatch):
     """Run a command in an empty folder, and return its output."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)  # runs the clients in this process
     monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
 
     def run(*arguments, status=0):
@@ -58,7 +58,7 @@ def test_masked_fit_matches_statsmodels_at_extreme_scales(cli):
 
     # Fit the reference on columns of ordinary size, and convert the coefficients to the same units.
     rescaled = frame.assign(age=frame["age"] / 1e9, creatinine=frame["creatinine"] * 1e6)
-    rescaled["stage"] = pd.Categorical(frame["stage"], ["2", "1", "3"])
+    rescaled["stage"] = pd.Categorical(frame["stage"], ["2", "1", "3"])  # "stage=2" above overrides GLM's "stage=1"
     for coefficient in results["coefficients"]:
         factor = {"age": 1e9, "creatinine": 1e-6}.get(coefficient["term"], 1)
         coefficient.update(
@@ -165,6 +165,7 @@ def test_survival_curves_need_no_input(cli, columns, options):
     for point in summary["regression"]["curves"]:
         rows = frame[frame["sex"] == point["group"]] if point["group"] else frame
         expected = kaplan_meier(rows, point["time"])
+        # The study with groups is also the private one, so its tolerance allows for noise.
         assert point["survival"] == pytest.approx(expected, abs=0.06 if point["group"] else 0.01)
     assert "event-free survival over time" in Path("runs/study/report.html").read_text(encoding="utf-8")
 
@@ -174,7 +175,7 @@ def test_new_warns_of_too_few_rows_for_intervals(cli, rows, warns):
     frame = pool(simulate_sites("binomial", [rows] * 3))
     output = new(cli, frame, *GLM, "--no-secure-aggregation")
     printed = " ".join(output.split())
-    has_warning = "likely to be withheld with 450" in printed
+    has_warning = "likely to be withheld with 450" in printed  # three sites of 150 rows
     has_remedy = "secure aggregation with all sites required" in printed
     assert has_warning == warns
     assert has_remedy == warns
@@ -201,6 +202,7 @@ def test_rare_numeric_code_is_not_published(cli, option):
 
 
 def test_separation_fails_the_run_and_its_model_does_not_predict(cli):
+    """No row of stage 3 has the event, so that stage's coefficient has no finite estimate."""
     frame = pool(simulate_sites("binomial"))
     new(cli, frame.assign(y=np.where(frame["stage"] == "3", 0, frame["y"])), *GLM, "--no-privacy")
     printed = cli(*RUN, status=1)
@@ -211,7 +213,7 @@ def test_separation_fails_the_run_and_its_model_does_not_predict(cli):
 
 def test_a_cox_model_predicts_risks_from_the_sites_own_baseline(cli):
     frame = pool(simulate_sites("survival", (600, 600)))
-    frame["years"] *= np.where(frame["site"] == 1, 3, 1)
+    frame["years"] *= np.where(frame["site"] == 1, 3, 1)  # site 1 survives three times as long
     new(cli, frame, *SURVIVAL, "--no-privacy")
     cli(*RUN)
     assert "--client" in cli("predict", "study", "site0.csv", "--horizon", 3, status=1)
@@ -290,6 +292,7 @@ def test_forecast_uses_the_event_rate_without_storing_it(cli):
     assert not any(text in draft for text in ("0.012", "event_rate", "1.2"))
     assert "if the other sites have the event rate of this table" in cli("check", "study/clients/site0.toml")
     start = ["start", "study/federation.toml", "--task", "table", "--parent", Path("bucket").resolve().as_uri()]
+    # `start` does not know that the outcome is rare, so it forecasts only wider intervals until it is told.
     assert "times as wide" in " ".join(cli(*start).split())
     assert "likely to be withheld" in " ".join(cli(*start, "--event-rate", 0.012).split())
 

@@ -1,6 +1,7 @@
 """`new`, `check`, `predict`, `personalize` and `approve` on tables that are streamed instead of loaded into memory.
 
-`use_tiny_limits` lowers the size limits, so that the small tables of these tests are streamed.
+`use_tiny_limits` lowers the size limits, so that the small tables of these tests are streamed. An exact Cox model still
+needs all rows in memory. That gives a warning, or an error if the table has more than `parsing.MAX_VALUES` cells.
 """
 
 import gc
@@ -64,7 +65,7 @@ def test_new_proposes_and_warns_as_it_does_in_memory(options, monkeypatch, tmp_p
     streamed = invoke(new, f"study --from {options}")
     assert read_federation(Path("study/federation.toml")) == expected
     assert [sentence for sentence in printed.split(". ") if sentence not in streamed] == []
-    if expected.table.is_regression:
+    if expected.table.is_regression:  # a GLM or a survival model
         assert "rest on a sample" in streamed
     else:
         assert "rest on a sample" not in streamed
@@ -89,7 +90,7 @@ def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatc
     assert set.intersection(*persons_by_site) == set()
     assert not any(file.stat().st_mode & 0o077 for file in files)  # only the owner has access
     assert read_client(Path("study/clients/site-1.toml")).person == "patient_id"
-    gc.collect()
+    gc.collect()  # scratch files are deleted with the objects that own them
     assert not list(scratch.iterdir())
 
 
@@ -153,5 +154,6 @@ def test_review_reports_a_table_that_is_too_large(monkeypatch, tmp_path):
     checks = review("readmission")
     assert checks["data"] == "fits"
     assert checks["concerns"] == []
+    # A member that runs as a cloud function cannot stream, so it is advised to use a container job.
     monkeypatch.setattr(local_checks, "is_deployed", lambda *_: True)
     assert "--job" in str(review("readmission")["concerns"])

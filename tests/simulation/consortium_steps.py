@@ -20,7 +20,7 @@ def step(consortium, random):
             if random.random() > _LOSS_PROBABILITY:
                 consortium.deliver(event)
             return
-        consortium.clock.advance(TIME_LIMIT)
+        consortium.clock.advance(TIME_LIMIT)  # after this time, a sweep may take over a crashed function's work
         party = random.choice([*CLIENTS, None])  # None stands for the parent
         if party is None:
             consortium.sweep_parent()

@@ -75,6 +75,7 @@ class World:
     @property
     def victims(self) -> Victims:
         disks = ["own hardware"] if self.disk else []
+        # Only these two emulators keep their objects in folders, and so can be killed without losing them.
         return Victims(
             hosts=sorted(self.hosts), durable_stores=["azure", "gcs"], clouds=sorted(self.storage), disks=disks
         )
@@ -91,7 +92,10 @@ class World:
                 self._end(disturbance)
 
     def record_failed_processes(self, names: Iterable[str]) -> None:
-        """Record the processes that have exited with an error. A client exits with 0 when the run finishes."""
+        """Record the processes that have exited with an error. A client exits with 0 when the run finishes.
+
+        The status of a process that is still running is None.
+        """
         exit_statuses = {name: self._process(name).exit_status for name in names}
         self.died += [f"{name} ended by itself with {status}" for name, status in exit_statuses.items() if status]
 
@@ -104,7 +108,7 @@ class World:
                 self._process(disturbance.victim).signal(signal.SIGSTOP)
             case "full disk":
                 self._fill_disk()
-            case kind:
+            case kind:  # "cut off" or "faulty network", which are states of the proxy
                 self.lines[disturbance.victim].state = kind
 
     def _end(self, disturbance: Disturbance) -> None:
@@ -116,7 +120,7 @@ class World:
             case "full disk":
                 _filler_file(self.disk).unlink()
             case _:
-                self.lines[disturbance.victim].state = "well"
+                self.lines[disturbance.victim].state = "well"  # forwards all requests again
 
     def _process(self, name: str) -> Process:
         return self.hosts.get(name) or self.storage[name]
@@ -172,8 +176,8 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
             for party, processes in functions.processes.items()
             for number, process in enumerate(processes)
         }
-        disk = placement.disk.parent
-        yield World(hosts, storage, proxies, disk if disk.is_mount() else None, lost)
+        mount_point = placement.disk.parent  # `placement.disk` is the state's folder on the small disk
+        yield World(hosts, storage, proxies, mount_point if mount_point.is_mount() else None, lost)
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 An execution waits 180 s for its first work. After an answer it waits 1,800 s, or only 180 s if tickets trigger the job.
 By default, an execution in a cloud polls for at most 1,800 s in all. Its polls are at most 15 s apart.
+FEDBUCKET_POLL_SECONDS replaces that total. Outside a cloud, an execution polls only once by default.
 """
 
 from math import inf
@@ -43,14 +44,14 @@ def execute(folder, environment, due, is_finished=False, stopped_at=inf):
         is_due = bool(steps) and steps[0] <= now()
         if is_due:
             steps.pop(0)
-        polling.observe(client, Agreement(federation="study", task="table"), is_due)
+        polling.observe(client, Agreement(federation="study", task="table"), has_answered=is_due)
 
     polling.run(sweep, lambda: now() >= stopped_at)
     return now(), len(steps)
 
 
 @pytest.mark.parametrize(
-    ("environment", "due", "seconds", "left"),
+    ("environment", "due", "expected_seconds", "expected_unanswered"),
     [
         pytest.param(SCHEDULED, [], 180, 0, id="a stalled study"),
         pytest.param(SCHEDULED, [90, 100], 1800, 0, id="another job starts more slowly"),
@@ -60,10 +61,10 @@ def execute(folder, environment, due, is_finished=False, stopped_at=inf):
         pytest.param({}, [0, 0], 0, 1, id="outside a cloud"),
     ],
 )
-def test_an_execution_waits_within_its_limits(tmp_path, environment, due, seconds, left):
+def test_an_execution_waits_within_its_limits(tmp_path, environment, due, expected_seconds, expected_unanswered):
     lasted, unanswered = execute(tmp_path, environment, due)
-    assert seconds - LONGEST_PAUSE <= lasted <= seconds
-    assert unanswered == left
+    assert expected_seconds - LONGEST_PAUSE <= lasted <= expected_seconds
+    assert unanswered == expected_unanswered
 
 
 def test_job_does_not_wait_without_a_running_study(tmp_path):

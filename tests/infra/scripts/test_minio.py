@@ -120,6 +120,7 @@ def test_client_cannot_access_updates_of_another(parties):
     assert is_denied(
         lyon.copy_object, Bucket="fenced", Key="study/updates/lyon/copy", CopySource=f"fenced/{foreign_key}"
     )
+    # Without a final slash, lyon's own prefix would also list the updates of lyon-2.
     for prefix in ("", "study/updates/", "study/updates/lyon", "study/updates/lyon-2/", "study/rounds/"):
         assert is_denied(lyon.list_objects_v2, Bucket="fenced", Prefix=prefix), prefix
 
@@ -140,7 +141,8 @@ def test_versioning_keeps_an_overwritten_update(minio, parties):
     first_version = parties["lyon"].put_object(**update, Body=b"first")["VersionId"]
     assert not is_denied(parties["lyon"].put_object, **update, Body=b"second")
     assert is_denied(parties["lyon"].delete_object, **update, VersionId=first_version)
-    assert connect(minio.environment()).get_object(**update, VersionId=first_version)["Body"].read() == b"first"
+    administrator = connect(minio.environment())
+    assert administrator.get_object(**update, VersionId=first_version)["Body"].read() == b"first"
 
 
 @pytest.mark.slow

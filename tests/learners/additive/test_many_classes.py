@@ -16,7 +16,7 @@ def fit_clusters(classes, decay, solver=2):
     With `decay` = 1 the classes are equally frequent. A smaller value makes each class rarer than the previous class.
     """
     generator = np.random.default_rng(1)
-    shares = decay ** np.arange(classes) + 0.05
+    shares = decay ** np.arange(classes) + 0.05  # the constant leaves some rows for the last classes
     labels = generator.choice(classes, 6000, p=shares / shares.sum())
     centres = generator.uniform(-5, 5, (classes, 2))
     points = centres[labels] + generator.normal(0, 0.45, (6000, 2))

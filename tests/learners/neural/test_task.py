@@ -1,4 +1,8 @@
-"""Loading and calling a user's task, and reporting its errors with file and line."""
+"""Loading and calling a user's task, and reporting its errors with file and line.
+
+`task(folder, code)` writes and loads TASK, a linear model of 2 inputs and 3 classes. `code` is appended to it, and may
+redefine its functions. `write_data` writes 12 training rows by default.
+"""
 
 import re
 from pathlib import Path

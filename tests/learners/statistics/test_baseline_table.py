@@ -36,7 +36,10 @@ def tabulate(study, seed=0):
 
 
 def cells(table, column, statistic, level=""):
-    """Return the cells of one line of the table: first for all rows, then for each group."""
+    """Return the cells of one line of the table: first for all rows, then for each group.
+
+    The line that counts the rows has "" as its column.
+    """
     key = (column, statistic, level)
     matching_lines = (line for line in table["lines"] if (line["column"], line["statistic"], line["level"]) == key)
     return next(matching_lines)["cells"]
@@ -89,9 +92,9 @@ def skewed_rows(count, generator):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("method", [1, 2])
 @pytest.mark.parametrize(
-    ("row_count", "epsilon", "released_share"), [(300, 1.0, 0.0), (300, 4.0, 0.4), (2400, 4.0, 0.9)]
+    ("row_count", "epsilon", "min_released_share"), [(300, 1.0, 0.0), (300, 4.0, 0.4), (2400, 4.0, 0.9)]
 )
-def test_intervals_cover_skewed_columns(row_count, epsilon, released_share, method):
+def test_intervals_cover_skewed_columns(row_count, epsilon, min_released_share, method):
     rows = skewed_rows(row_count, np.random.default_rng(1))
     table = schema({name: NUMERIC for name in rows.values if name != "y"}, method=method)
     settings = table_settings(privacy=PRIVACY | {"epsilon": epsilon}, table=table)
@@ -100,7 +103,7 @@ def test_intervals_cover_skewed_columns(row_count, epsilon, released_share, meth
         if summary["figures"] >= 30:  # enough to estimate the coverage
             assert summary["coverage"] >= 0.9, summaries
     # "given" is the share of figures that were released. Method 1 may withhold them all.
-    min_given = released_share if method == 2 else 0
+    min_given = min_released_share if method == 2 else 0
     assert min(summary["given"] for summary in summaries.values()) >= min_given, summaries
 
 
@@ -131,7 +134,7 @@ def test_empty_learned_level_has_no_mean_and_no_name():
     inputs = RANGED | {"ward": {"kind": "category", "levels": ["a", "b", "c", "secret"]}}
     table = tabulate(study_of(inputs, baseline={"by": "ward"}, learned=["ward"]))
     assert table["groups"][-1] == "ward: (other or missing)"
-    assert cells(table, "age", "mean")[-1] == {}
+    assert cells(table, "age", "mean")[-1] == {}  # a withheld cell
     assert "secret" not in str(table)
 
 
@@ -157,5 +160,6 @@ def test_names_stay_text_in_the_csv():
 
 
 def test_quantile_beyond_an_agreed_range_advises_a_wider_range():
+    """The last count is of the rows beyond the last edge. They are a fifth of all rows, and so hold the quantile."""
     column = BinnedColumn(np.array([0.0, 1.0, 2.0]), np.array([0.0, 400.0, 400.0, 200.0]), noise_sd=5.0)
     assert "widen the range" in column.summarise(is_agreed=True).quantiles[0.95]

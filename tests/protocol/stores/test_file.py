@@ -1,4 +1,8 @@
-"""Guarantees of `file://` beyond the store contract."""
+"""Guarantees of `file://` beyond the store contract.
+
+The store writes an object into its folder .tmp, hard-links the file to its key, and removes the temporary name. An
+object's *version* consists of the file's inode, ctime, mtime and size.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,7 @@ def test_no_temporary_file_is_left_by_success_or_failure(store: FileStore) -> No
     with pytest.raises(ZeroDivisionError), store.writer("c", 4) as out:
         write_and_fail(out)
     with pytest.raises(StoreError), store.writer("d", 4) as out:
-        out.write(b"12345")
+        out.write(b"12345")  # one byte more than announced
     assert tree(store.root) == {".tmp": None, "a": b"data", "b": b"data"}
 
 

@@ -23,6 +23,7 @@ def test_a_folder_store_enters_only_matching_folders(tmp_path, monkeypatch):
 
 def test_a_memory_store_checks_one_key_per_folder(monkeypatch):
     store = memory.MemoryStore(time.time)
+    # "a-b/" sorts just before "a/", and "a0" just after its keys. A jump past one folder must skip no other folder.
     store.create("a0", b"")
     for folder in ("a", "a-b", "ab"):
         for number in range(10):

@@ -141,6 +141,7 @@ def test_lower_error_is_a_gain() -> None:
     values, gains = (row for row in rows if row.startswith("MAE "))
     assert values.startswith("MAE 1.62 1.94 1.58")
     assert gains.startswith("MAE +0.32 (0.26 to 0.38) −0.04 (−0.10 to 0.02)")
+    # For a numeric target, the constant baseline predicts the mean instead of the majority class.
     assert next(row for row in rows if row.startswith("Measure ")).endswith("Mean")
 
 
@@ -364,6 +365,7 @@ def test_bytes_per_client_count_only_those_that_answered() -> None:
 
 def test_page_of_a_hundred_clients_stays_small() -> None:
     report = page(many_clients())
+    # `svg_depth` is 0 for an element outside the figures.
     drawn = [tag for tag, _, svg_depth in report.elements if svg_depth and tag not in {"title", "desc", "tspan"}]
     assert len(drawn) < 3000
     assert len(report.source) < 600_000

@@ -1,4 +1,8 @@
-"""`import fedbucket`: what scripts and notebooks do, with the same outcome as the commands."""
+"""`import fedbucket`: what scripts and notebooks do, with the same outcome as the commands.
+
+`new_federation()` writes the study folder "clinic", and returns its task's functions by name. `write_run` writes the
+results of a made-up run, without buckets.
+"""
 
 import subprocess
 import sys
@@ -38,7 +42,7 @@ def test_functions_and_task_file_give_the_same_model() -> None:
     command_output("run", "clinic/federation.toml", "--set", "rounds=2", "--no-baselines", "--out", "by-command")
     assert run.summary["model_sha256"] == fedbucket.open("by-command").summary["model_sha256"]
     assert torch.get_num_threads() == threads, "the run must not change the caller's number of threads"
-    assert run.summary["task"] is None
+    assert run.summary["task"] is None  # functions have no task file to record
     with torch.no_grad():
         from_functions = run.model()
         from_task_file = fedbucket.open("by-command").model()
@@ -72,6 +76,7 @@ def test_local_run_without_a_summary_only_rehearses_privacy() -> None:
 
 
 def test_run_exposes_plain_objects_and_frames() -> None:
+    """The made-up run has five rounds. Only its first client has a ledger, and only its second shares a metric."""
     run = fedbucket.open(write_run("first", spent=2.5))
     assert [round_.number for round_ in run.rounds] == [0, 1, 2, 3, 4]
     frame = run.metrics.frame()

@@ -35,6 +35,7 @@ def test_every_round_passes_only_with_enough_noise(generator, settings):
 
 
 def test_doubled_row_refutes_only_its_round(generator, monkeypatch):
+    """Doubling the sums that find the ranges doubles one row's effect on them, which breaks their bound."""
     honest = RangeFinder.sum_rows
     monkeypatch.setattr(RangeFinder, "sum_rows", lambda *arguments: np.multiply(honest(*arguments), 2))
     assert [round_kind(audit) for audit in run_audit(generator) if not audit.kept] == ["ranges"]

@@ -79,7 +79,7 @@ class Interleaver:
         self._arrived.put((number, True))
 
     def _pause_before(self, call: str) -> int:
-        number = getattr(self._thread_state, "number", None)
+        number = getattr(self._thread_state, "number", None)  # None in a thread that `run` did not start
         if number is not None and call.split()[0] not in _ORDER_INDEPENDENT:
             self.calls[number].append(call)
             self._arrived.put((number, False))
@@ -115,13 +115,16 @@ def interruptions(calls: Sequence[Sequence[str]]) -> Iterator[Chooser]:
     Args:
         calls: the calls that each function makes when it runs by itself, as "METHOD KEY".
     """
-    for leader, other in ((0, 1), (1, 0)):
+    for interrupted, other in ((0, 1), (1, 0)):
         interruption_lengths = {len(calls[other])}
         for index, call in enumerate(calls[other]):
             if call.split()[0] in _VISIBLE_WRITES:
                 interruption_lengths.update((index, index + 1))
-        for leader_calls in range(len(calls[leader]) + 1):
+        for calls_before_interruption in range(len(calls[interrupted]) + 1):
             for interrupting_calls in sorted(interruption_lengths - {0}):
                 yield after(
-                    (leader, leader_calls), (other, interrupting_calls), (leader, _TO_THE_END), (other, _TO_THE_END)
+                    (interrupted, calls_before_interruption),
+                    (other, interrupting_calls),
+                    (interrupted, _TO_THE_END),
+                    (other, _TO_THE_END),
                 )

@@ -60,7 +60,7 @@ def test_additive_risk_is_shown_beside_the_prevalence(folders):
     assert read_risk(other) == pytest.approx((5, 8.5), abs=2)
     assert read_factor(smoker) / read_factor(other) == pytest.approx(ODDS_RATIO, rel=0.3)
     assert "AUC" in smoker
-    assert "prediction no" not in smoker
+    assert "prediction no" not in smoker  # "no" is the likelier class, but the page must show the risk instead
 
 
 def test_risk_does_not_depend_on_the_class_order(folders):
@@ -79,6 +79,7 @@ def test_trees_give_a_risk_and_the_average_without_contributions(folders):
     ("reference", "risk", "average", "odds_ratio"), [("no", 40, 8.5, ODDS_RATIO), ("yes", 60, 91.5, 1 / ODDS_RATIO)]
 )
 def test_logistic_risk_is_that_of_the_modelled_class(folders, reference, risk, average, odds_ratio):
+    """The modelled class is the one that is not the reference. With the reference "yes", it is being healthy."""
     columns = SMOKER | {"sick": TABLE["columns"]["sick"] | {"reference": reference}}
     table = GLM | {"glm": {"version": 2, "family": "binomial"}, "columns": columns}
     smoker, other = score(folders, f"odds-{reference}", table)
@@ -142,9 +143,10 @@ def test_case_shows_site_effect_and_pairs(tmp_path):
         folders,
         table=table,
         privacy=EXACT["privacy"],
-        client=[{"id": entry.id, "examples": 1600} for entry in folders.entries],
+        client=[{"id": entry.id, "examples": 1600} for entry in folders.entries],  # 2,000 less a held-out fifth
     )
     page = text(ConsoleUser(folders.file("birch")).post("score/case", "grove.first", input0="1", input1="1"))
+    # Birch has the higher risks. Having both inputs lowers the risk, although either one alone raises it.
     site_effect = re.search(r"Site: ours × (?P<factor>[\d.]+)", page)
     assert float(site_effect["factor"]) > 1.4
     pair_effect = re.search(r"smoker: yes with treated: yes × (?P<factor>[\d.]+)", page)

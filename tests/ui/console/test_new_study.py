@@ -90,6 +90,7 @@ def test_an_uploaded_file_gives_the_study_that_the_command_proposes(hospitals, c
         "by": KIDNEY,
     }
     from_form = propose(hospitals, coordinator, new_name=name, **fields)
+    # The form names no outcome for a baseline table, so it keeps the rows that lack one.
     options = "--statistics --by kidney_disease --set table.outcome_required=false"
     hospitals.parent(f"start federation.toml --purpose Why? --name {name}-2 {options}")
     from_command = read_settings(hospitals.store, f"cardio.{name}-2")
@@ -104,11 +105,12 @@ def test_error_names_an_invalid_upload(coordinator, content):
 
 
 def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
+    """The suggested ε is 0.5 for a count, 1 for a baseline table and 2 for a validation."""
     at_least_65 = {"column": [AGE, ""], "condition": [">=", "="], "value": ["65", ""]}  # the second row is blank
     count = propose(hospitals, coordinator, per_site="yes", **at_least_65)
     assert count.table.model == "counts"
     assert count.guarantee.epsilon == 0.5
-    assert count.secure_aggregation is None
+    assert count.secure_aggregation is None  # it would hide the per-site counts
     assert count.table.include["age"].at_least == 65
     baseline = propose(hospitals, coordinator, kind="baseline", described=[AGE, KIDNEY])
     assert list(baseline.table.columns) == ["age", "kidney_disease"]
@@ -123,7 +125,7 @@ def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
     assert sorted(odds.glm.site_effects) == MEMBERS
     curves = propose(hospitals, coordinator, **SURVIVAL, privacy="other", epsilon="3")
     assert curves.table.survival.grid == (12, 24)
-    assert list(curves.table.features) == ["kidney_disease"]
+    assert list(curves.table.features) == ["kidney_disease"]  # months is ticked too, but it is the follow-up time
     assert curves.guarantee.epsilon == 3
     assert curves.secure_aggregation is not None
     model = propose(hospitals, coordinator, kind="prediction", target=DIED, inputs=[AGE, READMITTED], source="pilot")
@@ -155,6 +157,7 @@ def test_preview_shows_the_forecast_and_the_review(coordinator):
 
 
 def test_regression_adjusts_for_site_if_affordable(coordinator):
+    """With DP and an event rate of 2 %, "auto" leaves out the site effects. Without DP, it includes them."""
     form = coordinator.browser.get(f"{coordinator.guard.prefix}/new?source=pilot").text
     assert re.search(r'name="site_effects"[^>]*value="auto"[^>]*checked', form)
     assert "not adjusted for site" in text(check(coordinator, **ODDS, event_rate="2", site_effects="auto"))
@@ -181,7 +184,7 @@ def test_weaker_protection_than_the_source_must_be_accepted(coordinator):
         ({"privacy": "other", "epsilon": "nan"}, "ε: expected a number above 0"),
         ({"settings": "privacy.epsilon=3"}, "Other settings: privacy.epsilon has a field"),
         ({"settings": "study.table=x"}, "study.table: cannot be set"),
-        (ODDS | {"inputs": [READMITTED]}, "Inputs: tick at least one"),
+        (ODDS | {"inputs": [READMITTED]}, "Inputs: tick at least one"),  # the outcome cannot be an input
         (ODDS | {"main": MONTHS}, "Main input: tick 'months'"),
         (SURVIVAL | {"grid": ""}, "Estimate at: is missing"),
         (SURVIVAL | {"grid": "24 12"}, "Estimate at: "),
@@ -256,9 +259,11 @@ def test_another_table_does_not_get_the_columns_of_this_one(hospitals, coordinat
         data.write_text(f"age,{member}\n50,no\n")
         environment = {"XDG_STATE_HOME": str(data.parent)}
         run("offer", data.with_name("client.toml"), "--table", "wards", "--data", data, "--yes", env=environment)
+    # No study has used "wards" yet, so the user must confirm with `same_columns` that the pilot's columns apply.
     assert "not of 'wards'" in text(check(coordinator, table="wards"))
     fields = {"kind": "baseline", "described": [AGE, KIDNEY], "same_columns": "yes", "new_name": "wards"}
     propose(hospitals, coordinator, table="wards", **fields)
+    # Now that a study has used the table, the form takes its columns from that study.
     assert read_form(check(coordinator, table="wards"))["source"] == ["cardio.wards"]
 
 

@@ -1,6 +1,9 @@
 """Detection of a data() function in which one row affects other rows, which would break example-level DP.
 
 Examples are a training/validation split by row position, and scaling by a column's maximum.
+
+`find_dependence` returns the notice for `fedbucket check`. `check_row_independence` runs before a round. In the cases
+here, it returns a warning instead of raising an error, which would stop a running study.
 """
 
 import json
@@ -121,6 +124,7 @@ def test_positional_split_fails_check_and_voids_the_epsilon(tmp_path, monkeypatc
     finished = run("run", "trial/federation.toml", "--simulate", "--no-baselines", "--set", "rounds=2")
     assert "δ = 1e-5, which does not hold" in text(finished)
     summary = json.loads((tmp_path / "runs/trial-rounds=2/summary.json").read_text())
+    # The second notice is unrelated. It is about the template's made-up test set.
     assert [notice["code"] for notice in summary["notices"]] == ["positional-split", "data-remark"]
 
 

@@ -56,7 +56,7 @@ def test_the_next_epoch_is_in_the_order_of_a_plain_loader():
     ours = shuffled_options(ROWS)
     for loader, options in ((DataLoader, plain), (batches, ours)):
         for _ in range(2):
-            assert len(list(loader(ROWS, **options))) == 11
+            assert len(list(loader(ROWS, **options))) == 11  # 103 rows in batches of 10
     assert torch.equal(plain["generator"].get_state(), ours["generator"].get_state())
 
 
@@ -69,5 +69,6 @@ def test_mixed_shapes_are_loaded_by_row_except_under_example_privacy():
     mixed = ConcatDataset([ROWS, TensorDataset(torch.zeros(2, 7), torch.arange(2))])
     (parts,) = load_batches(task, mixed, batch_size=200)
     assert [part.inputs.shape for part in parts] == [(103, 5), (2, 7)]
+    with_one_wider_row = Subset(mixed, range(len(ROWS) + 1))
     with pytest.raises(TaskError, match="rows of one shape"):
-        private_rows(task, Subset(mixed, range(len(ROWS) + 1)), "cpu", micro_batch=None)
+        private_rows(task, with_one_wider_row, "cpu", micro_batch=None)

@@ -3,6 +3,7 @@
 The tests cover each kind of data set, both mechanisms, and three paths to per-example gradients: vectorised with hooks
 on the layers ("tapped"), vectorised without hooks ("untapped"), and one example at a time ("general").
 Training chooses the path by trials on synthetic rows, and records in `verdicts` whether each trial passed.
+`own_model` holds those verdicts, and the copy of the weights on which the trials run.
 """
 
 from functools import partial
@@ -52,7 +53,7 @@ class Remembering(nn.Module):
         if self.calls > WARM_UP:
             self.remember(self, x.detach().mean(0))
         if self.path == "untapped":
-            return centred @ self.layer.weight.T
+            return centred @ self.layer.weight.T  # uses the weight outside its layer, which hooks do not cover
         return self.layer(centred)
 
 
@@ -161,7 +162,7 @@ def test_one_row_moves_a_step_by_one_clip_norm(memory, path, data_set, train):
 
     # The learning rate cancels the division by ROWS, so the difference is minus the canary's clipped gradient.
     assert difference["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
-    assert model.calls == 0
+    assert model.calls == 0  # training restores the model's state, including this counter
     assert_took_path(own_model, path)
 
 
@@ -172,7 +173,7 @@ def test_one_row_changes_no_other_prediction_in_evaluation(memory, path, data_se
     """Every prediction is correct, unless the model remembers the canary and subtracts it from later rows."""
     task, dataset = make_data(data_set, rows=448, canary=300)
     model = Remembering(MEMORIES[memory], path)
-    assert count_correct(task, model, dataset, "cpu", np.arange(448)) == 448
+    assert count_correct(task, model, dataset, "cpu", slots=np.arange(448)) == 448
 
 
 @pytest.mark.parametrize("train", [take_one_step, take_dp_sgd_steps])
@@ -185,7 +186,7 @@ def test_loss_state_does_not_leak_between_rows(kind, path, data_set, train):
     loss = kind()
     task, dataset = make_data(data_set, loss=loss)
 
-    difference = train(model, task.loss, *private_rows(task, dataset, "cpu", 16), own=own_model)
+    difference = train(model, task.loss, *private_rows(task, dataset, "cpu", micro_batch=16), own=own_model)
 
     assert difference["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
     assert loss.calls == 0
