@@ -42,7 +42,9 @@ from fedbucket.protocol.weights.file import digest, open_weights
 
 _NAME = "memory"
 _FLOATS_PER_MB = 250_000
-_BODY_DIGEST = "0" * 64  # a placeholder for an update's digest; the parent does not recompute it while aggregating
+# A placeholder for an update's digest. `Bucket` claims that its objects cannot change unnoticed, so the parent does not
+# hash the updates again while aggregating.
+_BODY_DIGEST = "0" * 64
 
 
 def settings_of(clients: int, absent: int) -> FederationSettings:
@@ -61,7 +63,10 @@ def settings_of(clients: int, absent: int) -> FederationSettings:
 
 
 def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, absent: int) -> dict[str, Party]:
-    """Write the settings, model 0, and the updates and receipts of round 0. Return each client's masking state."""
+    """Write the settings, model 0, and the updates and receipts of round 0. Return each client's masking state.
+
+    The first `absent` clients of the roster upload nothing.
+    """
     header = layout.encode_header(
         {"layer": ("F32", (megabytes * _FLOATS_PER_MB,))}, {"federation": _NAME, "round": "0"}
     )

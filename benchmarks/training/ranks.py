@@ -72,7 +72,7 @@ def start_federation(folder: Path, method: str, rows: int) -> str:
     parent_bucket = open_store((folder / "parent").as_uri())
     model = first_model(folder / "task.py", settings)
     rounds.start(parent_bucket, settings, model)
-    ledger = Ledger(open_state((folder / "state").as_uri(), ()), "data")
+    ledger = Ledger(open_state((folder / "state").as_uri(), identities=()), "data")
     ledger.open("example", "add-or-remove", nonce=os.urandom(32))
     return CLIENT.format(rows=rows, folder=folder.as_uri(), settings=settings)
 
@@ -88,7 +88,7 @@ def time_job(folder: Path, client: str, ranks: int) -> tuple[float, float]:
     """
     environment = os.environ | {
         "FEDBUCKET_CLIENT": client,
-        "FEDBUCKET_POLL_SECONDS": "600",
+        "FEDBUCKET_POLL_SECONDS": "600",  # without this, the job would exit after one sweep
         "OMP_NUM_THREADS": "1",
         # With the file rendezvous below, this keeps torchrun from listening on all interfaces.
         "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",

@@ -71,8 +71,8 @@ def data(source: str, split: str) -> TensorDataset | None:
 
 def train_locally(number: int) -> float:
     """Return the test accuracy of one site's own model, without privacy and with ordinary batch normalisation."""
-    task = task_of({"model": model, "data": data}, version="")
-    module = task.model(0)
+    task = task_of({"model": model, "data": data}, version="")  # only checkpoints need a version
+    module = task.model(seed=0)
     fit(task, module, load_site(number), _LOCAL, seed=0, epochs=_LOCAL_EPOCHS, device="cpu")
     return evaluate(task, module, load_site(_TEST_SET), "cpu")["accuracy"]
 

@@ -66,7 +66,9 @@ def test_byzantine_example_runs(tmp_path: Path) -> None:
 @pytest.mark.lengthy
 def test_privacy_benchmark_reports_each_guarantee() -> None:
     cancer = {"breast cancer": privacy_price.EXAMPLES["breast cancer"]}
-    points = list(privacy_price.measure(cancer, range(1), {"example": (8.0,), "client": (32.0,)}, rounds=2))
+    points = list(
+        privacy_price.measure(cancer, seeds=range(1), epsilons={"example": (8.0,), "client": (32.0,)}, rounds=2)
+    )
     rows = privacy_price.table(points)
     assert [row["curve"] for row in rows] == ["pooled", "alone", "no noise", "example", "client"]
     assert all(0 <= row["lowest"] <= row["mean"] <= row["highest"] <= 1 for row in rows)

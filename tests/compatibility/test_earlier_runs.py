@@ -38,7 +38,7 @@ def fedbucket(folder: Path, *arguments: str) -> str:
 @pytest.mark.lengthy
 def test_every_command_reads_an_earlier_run(earlier: Path, where: str) -> None:
     run = where.format(earlier)
-    assert json.loads(fedbucket(earlier, "status", run, "--json"))["finished"] == "rounds"
+    assert json.loads(fedbucket(earlier, "status", run, "--json"))["finished"] == "rounds"  # the reason why it ended
     assert fedbucket(earlier, "verify", run).splitlines()[-1] == "4 rounds, 0 bad"
     page = json.loads(fedbucket(earlier, "report", run, "--json"))
     assert page["summary"]["privacy"]["epsilon"] == 8.0

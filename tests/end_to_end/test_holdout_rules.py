@@ -1,8 +1,8 @@
 """The rules that choose a site's held-out rows, and their privacy cost.
 
 A study has two total costs: one for its training rounds and one for its evaluation. The "secret" rule is random and
-keeps each row in one set, so only one total is charged. Under the earlier rules a row can move between the sets, so
-both totals are shown and charged.
+keeps each row in one set, so only one total is charged. Under the earlier rules, "inputs" and "divided", a row may
+count in both sets. Where that can happen, both totals are shown and charged.
 """
 
 import numpy as np
@@ -160,7 +160,7 @@ def test_parent_corrects_for_holdout_weights(tmp_path):
     learner = kind_of(study).learner
     state = learner.initial_state()
     for round_ in range(len(learner.plan)):
-        state = learner.advance(round_, state, Total(learner.row_sum(round_, state, split), 0.01))
+        state = learner.advance(round_, state, Total(learner.row_sum(round_, state, split), noise_sd=0.01))
     assert read_flow(state)["without_outcome"].value == pytest.approx(300)
     assert read_evaluation(study.table, state).row_count.value == pytest.approx(len(split.held_out), abs=1)
 
@@ -190,6 +190,11 @@ def test_malformed_lines_move_no_private_sum(tmp_path, table):
     ids=str,
 )
 def test_the_statement_and_the_planned_charge_follow_the_rule(table, costs_both):
+    """Under the earlier rules, a row can cost both totals in two ways.
+
+    Method 2 counts a row without an outcome during training, and that row may later be held out. Under "divided"
+    without a person column, adding an identical row can move a row. A GLM holds out no rows, so neither applies to it.
+    """
     study = table_settings(table=schema({"age": NUMERIC}, **{"method": 2} | table), rounds=8)
     cost = budgets.estimate_cost(None, BUDGET, "a", study).after
     assert cost == pytest.approx(BOTH_TOTALS if costs_both else 4, abs=0.02)
@@ -216,7 +221,7 @@ def test_a_member_is_shown_and_charged_the_true_cost(tmp_path, holdout, spent):
     else:
         assert "outdated hold-out rule" in review
     assert ledger["epsilon_spent"] == pytest.approx(spent, abs=0.02)
-    assert ledger["epsilon_true_bound"] is None
+    assert ledger["epsilon_true_bound"] is None  # it is given only if the ledger has charged too little
 
 
 @pytest.mark.lengthy

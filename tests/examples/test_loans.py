@@ -41,6 +41,7 @@ def test_loans_are_split_by_purpose():
 def test_protected_attributes_are_ignored():
     schema = read_federation(EXAMPLE).table
     assert schema is not None
+    # The purpose is not a protected attribute, but it identifies the lender.
     assert {"sex", "age", "dependants", "foreign", "purpose"} == set(schema.ignore)
     assert not set(schema.ignore) & set(schema.columns)
 
@@ -48,7 +49,7 @@ def test_protected_attributes_are_ignored():
 @pytest.mark.lengthy
 @pytest.mark.usefixtures("one_thread")
 def test_small_lender_gains_from_federation():
-    scores = list(measure(1))
+    scores = list(measure(seed=1))
     rows = table([*scores, *scores], seeds=2)  # one seed, repeated because a standard deviation needs two
     # "on" names the loans that are scored, and "of" the metric.
     assert [(row["lender"], row["on"], row["of"]) for row in rows] == [

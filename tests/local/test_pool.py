@@ -65,7 +65,7 @@ def test_long_temporary_path_falls_back_to_spawn(tmp_path: Path, monkeypatch: py
 @pytest.mark.parametrize("reason", [KeyboardInterrupt, RunStopped])
 def test_stopping_a_run_ends_only_its_workers(tmp_path: Path, reason: type[BaseException]) -> None:
     settings = new_federation(tmp_path)
-    started_marker = tmp_path / "trains"
+    started_marker = tmp_path / "started"
     with (settings.parent / "task.py").open("a") as task:
         task.write(f"\nPath({str(started_marker)!r}).touch()\nimport time\ntime.sleep({WAIT_TIMEOUT})\n")
     unrelated_process = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(WAIT_TIMEOUT,))
@@ -73,11 +73,11 @@ def test_stopping_a_run_ends_only_its_workers(tmp_path: Path, reason: type[BaseE
     handler = signal.getsignal(signal.SIGINT)  # SIG_IGN if a shell script runs the tests in the background
     try:
         with suppress(reason), pool.Pool(read_folder(settings), RunFolder(tmp_path / "run")) as workers:
-            training = workers.submit("check", "hospital-a")
-            while not started_marker.exists() and not training.done():
+            job = workers.submit("check", "hospital-a")  # loads the task, which then sleeps
+            while not started_marker.exists() and not job.done():
                 time.sleep(0.01)
             raise reason
-        assert isinstance(training.exception(timeout=WAIT_TIMEOUT / 2), pool.BrokenProcessPool)
+        assert isinstance(job.exception(timeout=WAIT_TIMEOUT / 2), pool.BrokenProcessPool)
         assert unrelated_process.is_alive()
         assert signal.getsignal(signal.SIGINT) is handler
     finally:
@@ -98,7 +98,7 @@ def test_no_more_workers_train_than_fit_into_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(executor, "cores", lambda: 3)
-    monkeypatch.setattr(executor, "memory_bytes", lambda: 400 * 2**20)
+    monkeypatch.setattr(executor, "memory_bytes", lambda: 400 * 2**20)  # a worker is assumed to need over 256 MiB
     settings = new_federation(tmp_path)
     notes = tmp_path / "notes"
     notes.mkdir()
@@ -189,6 +189,7 @@ def test_run_continues_after_a_worker_dies(tmp_path: Path) -> None:
 
 @pytest.mark.lengthy
 def test_a_worker_closes_its_clusters_when_it_ends():
+    """`_TrackingContext` wraps each worker process in the clean-up that closes its Dask clusters."""
     script = """
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context

@@ -62,6 +62,7 @@ NOT_RUN = re.compile(
 SLOW = ("make breast-cancer", "make loans", "make cnn", "python -m examples")
 PYTHON_PAGES = ("README.md", "csv-to-predictions.md")  # the pages whose Python blocks are run too
 
+# The record classes that these modules define, by name. Classes that they only import are left out.
 RECORDS: Mapping[str, type[Document]] = {
     kind.__name__: kind
     for module in (records, attempts, consent, chain)
@@ -177,6 +178,7 @@ def shorten_examples(copy: Path) -> None:
     """Limit the examples to two rounds without baselines, which is enough to show that a command works."""
     for settings in copy.glob("examples/*/*.toml"):
         settings.write_text(re.sub(r"^rounds = \d+", "rounds = 2", settings.read_text(), flags=re.MULTILINE))
+    # prepare.py writes an example's local.toml. Add a line to the text that it writes.
     prepare = copy / "examples" / "prepare.py"
     source = prepare.read_text(encoding="utf-8")
     test_setting = 'test = "data/test.npz"'
@@ -462,9 +464,9 @@ def test_docs_list_exactly_the_log_fields(caplog: pytest.LogCaptureFixture, monk
     withdrawal = ObjectCreated("parent", "readmission/updates/hospital-a/000007.withdrawn.json", "an event")
     dispatch.on_object(
         "gs",
-        lambda: [withdrawal],
-        lambda: parent_rounds.STEPS,
-        lambda: dispatch.Side(None, "gs://parent", _log_error, lambda _: None),
+        read=lambda: [withdrawal],
+        steps=lambda: parent_rounds.STEPS,
+        side=lambda: dispatch.Side(client=None, bucket="gs://parent", handle=_log_error, sweep=lambda _: None),
     )
     log_records = [json.loads(line) for line in caplog.text.splitlines()]
     written = {name for log_record in log_records for name in log_record}
@@ -553,6 +555,7 @@ def documented_settings(heading: str) -> dict[str, list[str]]:
 @pytest.mark.parametrize(("heading", "kind"), ALL_SETTINGS, ids=[heading for heading, _ in ALL_SETTINGS])
 def test_reference_lists_each_setting_and_default(heading: str, kind: type[Document]) -> None:
     documented = {name: row[0].strip("`") for name, row in documented_settings(heading).items()}
+    # A field that is itself a table has its own heading, and is checked there.
     actual = {name: default(field) for name, field in kind.model_fields.items() if not documents(field.annotation)}
     assert documented == actual
 

@@ -1,6 +1,7 @@
 """Accidents to a client's private state (pruning, a lost release, a rollback), and their repair.
 
 `ExternalActors` calls `Accidents.interfere` when a client uploads an update in a simulated run (a `World`).
+A *release* is the copy of an update that a client stores in its private state before uploading it.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class Accidents:
         if not state.has(release_key) or not world.parent.has(update_key):
             return
         if world.parent.read(update_key) != state.read(release_key):
-            return
+            return  # the parent holds something other than the client's own release
         if world.scheduler.is_running(client):
             return  # an operator stops the functions before restoring a backup
 
@@ -82,7 +83,8 @@ class Accidents:
         if accident == ROLLED_BACK and world.scenario.private and not world.external.lacks_updates(client):
             # The backup predates the round's charge, so that ledger entry and all later entries are lost too.
             charge_digest = layout.layout_of(state.read(release_key)).metadata[ENTRY]
-            ledger_keys = [key for key in state.first if key.startswith(keys.LEDGERS)]  # in order of creation
+            # `state.first` maps each key to its first creation, in order of time.
+            ledger_keys = [key for key in state.first if key.startswith(keys.LEDGERS)]
             digests = [state.first[key].sha256 for key in ledger_keys]
             if charge_digest not in digests:  # a deliberate bug (a mutant) has rewritten the ledger
                 return
@@ -104,4 +106,4 @@ class Accidents:
         state = self._world.states[client]
         if not self.missing[client]:
             releases = list_removable_releases(state, self._world.parent, self._name)
-            prune_releases(state, "data", releases.values())
+            prune_releases(state, dataset="data", releases=releases.values())

@@ -1,4 +1,8 @@
-"""A site's script answers rounds through `fedbucket.connect`. The parent's bucket is a local folder."""
+"""A site's script answers rounds through `fedbucket.connect`. The parent's bucket is a local folder.
+
+`poll(connection)` returns the round that awaits the site's weights, or None. EXAMPLES gives each of the three sites'
+number of examples, and INITIAL is the first model, with the tensors "w" and "scale".
+"""
 
 import math
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -175,6 +179,7 @@ def test_lowered_budget_skips_the_round(tmp_path, caplog):
 def test_client_run_never_trains_an_external_study(tmp_path):
     federation = Federation(tmp_path, *DP_ONLY)
     run_successfully("client", "run", federation.file(), "--once")
+    # Any training would call `pytest.fail`. The result None means that nothing was uploaded.
     assert rounds.train(replace(Participant(federation.file()).client, learn=pytest.fail), "loop", 0) is None
     assert federation.uploads() == []
     assert federation.count_charges() == 0
@@ -183,7 +188,7 @@ def test_client_run_never_trains_an_external_study(tmp_path):
 def test_a_study_with_another_trainer_takes_no_weights(tmp_path):
     federation = Federation(tmp_path)
     key = str(keys.Settings("loop"))
-    other = federation.settings.model_copy(update={"trainer": None})
+    other = federation.settings.model_copy(update={"trainer": None})  # fedbucket trains, instead of the site's script
     federation.bucket.remove(key)
     federation.bucket.create(key, other.to_bytes())
     federation.file().write_text(federation.file().read_text().replace(federation.settings.sha256, other.sha256))

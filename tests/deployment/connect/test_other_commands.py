@@ -21,6 +21,7 @@ def test_audit_runs_whatever_tensors_the_study_names(tmp_path):
 
 @pytest.mark.lengthy
 def test_audit_of_sampled_rounds_says_what_it_did_not_test(tmp_path, monkeypatch):
+    # Shorten the audit, because only its wording matters here.
     monkeypatch.setattr("fedbucket.studies.audit.one_round._PROBES", 1)
     monkeypatch.setattr("fedbucket.studies.audit.one_round._MIN_TRAININGS", 10)
     create(tmp_path, "--epsilon", 4, "--protect", "example", "--sampling-probability", 0.25)
@@ -35,6 +36,7 @@ def test_invitation_without_a_schema_asks_for_the_examples(tmp_path):
 
 
 def test_check_refuses_once_and_blames_no_site(tmp_path):
+    """`check` cannot try a site's own loop, and recommends `fedbucket emulate` instead. North is one of the sites."""
     create(tmp_path)
     result = run("check", tmp_path / "loop/federation.toml")
     assert result.exit_code != 0

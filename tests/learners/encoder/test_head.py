@@ -93,6 +93,7 @@ def test_the_fit_comes_close_to_a_pooled_logistic_regression():
 
 @pytest.mark.parametrize("declared", [4000, 9000])
 def test_a_rare_class_gets_its_frequency_as_mean_probability(declared):
+    """The learner estimates the true number of rows ("fit.rows"), so declaring too many must not bias the risks."""
     embeddings, labels = clusters(4000, shares=[0.94, 0.06], spread=0.2)
     learner = learner_of(width=32, classes=2, rounds=25, rows=declared, noise_sd=PRIVATE_NOISE_SD)
     rows = Columns({"x": embeddings, "y": labels}, np.ones(4000))

@@ -31,7 +31,7 @@ from tests.support.patience import until
 from tests.support.stores.behind import open_with_sdk
 
 ROOT = Path(__file__).parents[3]
-EVENTS = ROOT / "tests/protocol/triggers/payloads"
+EVENTS = ROOT / "tests/protocol/triggers/payloads"  # sample events in the clouds' own formats
 NO_RESPONSE = 0  # the status of a delivery attempt that got no answer
 
 # The functions of both clouds record each event in calls.jsonl, and in done.jsonl if they succeed. The object's key
@@ -250,7 +250,7 @@ def test_object_in_another_bucket_triggers_nothing(cloud: Cloud) -> None:
         cloud.subscribe(router)
         open_with_sdk(f"{cloud.url}-2").make()
         open_store(f"{cloud.url}-2").create("elsewhere", b"data")
-        cloud.create("after-it")
+        cloud.create("after-it")  # waiting for this later event gives the first one time to arrive
         until(lambda: cloud.lines("done.jsonl", "after-it"))
     assert cloud.lines("calls.jsonl", "elsewhere") == []
 
@@ -399,7 +399,7 @@ def test_a_queue_is_governed_by_host_json(only_azure: Cloud, tmp_path: Path) -> 
 
 def test_persistent_failure_becomes_a_dead_letter(cloud: Cloud, tmp_path: Path) -> None:
     with Router(dead_letters=tmp_path / "dead.jsonl") as router:
-        settings = {"tries": 5} if cloud.name == "gcs" else {}
+        settings = {"tries": 5} if cloud.name == "gcs" else {}  # five is already Azure's default
         cloud.subscribe(router, **settings)
         cloud.create("fails-99")
         until(lambda: router.dead_letters)
@@ -433,6 +433,7 @@ def test_a_killed_host_gets_its_events_when_it_is_back(cloud: Cloud) -> None:
 
 def test_event_is_redelivered_after_the_host_is_killed(cloud: Cloud) -> None:
     with Router() as router:
+        # Azure redelivers an unanswered message only after its lease has expired, so shorten the lease.
         settings = {"lease": 0.1} if cloud.name == "azure" else {}
         cloud.subscribe(router, **settings)
         cloud.create("hangs")
@@ -480,6 +481,7 @@ def test_chaos_duplicates_and_reorders_without_loss(cloud: Cloud) -> None:
 
 
 def test_chaos_retries_finished_work_and_drops_nothing(cloud: Cloud) -> None:
+    """`Chaos` fails a delivery either before the call (no response) or after the function has returned 200."""
     attempts: list[DeliveryAttempt] = []
     with Router(Chaos(seed=1, duplicate=0, fail=1), on_attempt=attempts.append) as router:
         cloud.subscribe(router)
@@ -494,7 +496,8 @@ def test_chaos_retries_finished_work_and_drops_nothing(cloud: Cloud) -> None:
 
 def test_azure_concurrency_follows_host_json(only_azure: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
-    recorded = json.loads((EVENTS / "event_grid.json").read_text().replace("readmissionparent", emulation.ACCOUNT))[0]
+    recorded_account = "readmissionparent"
+    recorded = json.loads((EVENTS / "event_grid.json").read_text().replace(recorded_account, emulation.ACCOUNT))[0]
     _, _, container = only_azure.bucket.rpartition("/")
     with Router(on_attempt=attempts.append) as router:
         only_azure.subscribe(router)

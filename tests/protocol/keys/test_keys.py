@@ -11,7 +11,7 @@ from fedbucket.protocol.keys import Key
 from fedbucket.protocol.stores.protocol import is_key
 
 identifiers = st.from_regex(rf"\A{keys.IDENTIFIER}\Z").filter(str.isascii)
-folders = identifiers.filter(lambda name: name != "ledger")
+folders = identifiers.filter(lambda name: name != "ledger")  # that top-level folder is reserved for privacy ledgers
 # Valid names that a parser could mistake for another part of a key.
 awkward = st.sampled_from(["models", "requests", "rejections", "receipts", "public", "000007", "study", "masks"])
 federations = folders | st.builds(keys.study_name, folders, identifiers | awkward)
@@ -186,6 +186,7 @@ def test_keys_start_with_their_listing_prefix(key: Key) -> None:
         case keys.LedgerEntry(dataset, _):
             assert text.startswith(keys.ledger(dataset))
         case _:
+            # No other key may appear in these listings. A key without a federation or round gets arbitrary ones.
             federation = getattr(key, "federation", "any")
             round_ = getattr(key, "round", 0)
             assert not text.startswith(keys.models(federation))

@@ -15,7 +15,7 @@ def list_stored_summaries(commit):
     for path in sorted((FIXTURES / commit).glob("*finished.zip*")):
         with open_fixture(f"{commit}/{path.name.partition('.')[0]}") as archive:
             for name in archive.namelist():
-                if name.endswith("summary.json") and "/rounds/" not in name:
+                if name.endswith("summary.json") and "/rounds/" not in name:  # each round has a summary.json too
                     yield json.loads(archive.read(name))
 
 

@@ -19,7 +19,11 @@ SPENT_EPSILON_METRIC = "epsilon/one-example-add-or-remove/delta-1e-06/client-01"
 
 @pytest.fixture(autouse=True)
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder of a private run, at runs/clinic. Its study is named "digits"."""
+    """The folder of a private run, at runs/clinic. Its study is named "digits".
+
+    `write_run` makes up its contents: five rounds at ε = 8, one accuracy of 0.7 that client-02 shared, and the spending
+    of client-01 at δ = 1e-6. The model file holds only the bytes b"weights".
+    """
     monkeypatch.chdir(tmp_path)
     return write_run("clinic", spent=3.25, privacy=PRIVATE)
 
@@ -43,10 +47,10 @@ def test_csv_has_metrics_privacy_parameters_and_model(run: Path) -> None:
         exported.setdefault(name, []).append(float(row["value"]))
     assert recorded_series(run).items() <= exported.items()
     assert exported["shared/accuracy/client-02"] == [0.7]
-    (account,) = read_csv(run / "csv/privacy.csv")
-    assert account["epsilon_spent"] == "3.25"
-    assert account["unit"] == "example"
-    assert account["delta"] == "1e-06"
+    (spending,) = read_csv(run / "csv/privacy.csv")
+    assert spending["epsilon_spent"] == "3.25"
+    assert spending["unit"] == "example"
+    assert spending["delta"] == "1e-06"
     assert {"name": "train.learning_rate", "value": "0.1"} in read_csv(run / "csv/parameters.csv")
     assert (run / "csv/model.safetensors").read_bytes() == b"weights"
 
@@ -67,6 +71,7 @@ def test_json_has_metrics_privacy_and_parameters(run: Path) -> None:
 
 def test_held_out_metrics_of_clients_are_exported(run: Path) -> None:
     summary = json.loads((run / "summary.json").read_text())
+    # "own" means that the metrics were measured on the client's own held-out rows.
     summary["by_client"]["client-02"] |= {"own": True, "metrics": {"federated": {"accuracy": 0.75}}}
     (run / "summary.json").write_text(json.dumps(summary))
     command_output("export", "clinic", "--to", "csv")

@@ -1,4 +1,8 @@
-"""The audit of the sum that the parent reads under secure aggregation detects missing noise."""
+"""The audit of the sum that the parent reads under secure aggregation detects missing noise.
+
+The study has five clients and a quorum of four, of which one may collude with the parent. Every sum thus contains at
+least three honest clients, and their noise together must provide the guarantee.
+"""
 
 from itertools import cycle
 

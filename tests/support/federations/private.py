@@ -43,7 +43,7 @@ MECHANISMS: dict[str, dict[str, Any]] = {
         "sampling_probability": 0.5,
     },
 }
-# Keys in a client's private state: the ledger's prefix, and the release of round 0.
+# Keys in a client's private state: the ledger's prefix, and the release (the stored answer) of round 0.
 LEDGER = "ledger/data/"
 RELEASE = str(keys.Release("orchard", 0))
 WITHDRAWN = str(keys.Release("orchard", 0, withdrawn=True))
@@ -64,7 +64,8 @@ class PrivateFederation(Federation):
     """A federation in which the clients' own settings, training and noise can be changed.
 
     Attributes:
-        change: transforms each new instance of a client.
+        change: transforms each new instance of a client. `set_budget` and `stub_training` both replace it, so only
+            the latest such call has an effect.
         noise_draws: (client, values) for each draw of noise.
     """
 

@@ -20,7 +20,8 @@ def run_with_absences(federation, absent):
         federation.sweep_parent()
         if federation.finished:
             return federation
-        federation.offline = set(absent(newest_model(federation.parent_bucket, "study")))
+        open_round = newest_model(federation.parent_bucket, "study")  # model N opens round N
+        federation.offline = set(absent(open_round))
         for client in federation.settings.roster:
             federation.sweep_client(client)
         federation.clock.advance(_SECONDS_PER_SWEEP)

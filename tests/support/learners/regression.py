@@ -42,6 +42,7 @@ def _normalise_statsmodels_term(term):
 
 
 def _normalise_term(term):
+    """Turn fedbucket's `stage: 2 × age` into `age × stage: 2`, and `(intercept)` into `intercept`."""
     factors = term.strip("()").lower().split(" × ")
     return " × ".join(sorted(factors))
 

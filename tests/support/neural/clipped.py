@@ -32,7 +32,7 @@ def use_float32_sums(wanted: bool = True) -> Iterator[None]:
 def ordered_slots(rows: int, declared: int | None = None) -> Slots:
     """Return slots for `declared` examples, with `rows` rows in order at the start and padding after them."""
     if not declared:
-        declared = max(rows, 1)
+        declared = max(rows, 1)  # `count_slots` refuses zero examples
     positions = np.arange(count_slots(declared))
     return np.where(positions < rows, positions, PADDING_SLOT)
 

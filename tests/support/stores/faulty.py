@@ -74,6 +74,7 @@ class _Handler(BaseHTTPRequestHandler):
         if fault in (REFUSED, STALLED):
             self.close_connection = True
         elif isinstance(fault, int):
+            # Azure gives the cause of a refusal in this header.
             headers = [("x-ms-error-code", "AuthenticationFailed")] if fault == 403 else []
             self._answer(fault, headers, b"")
         else:
@@ -83,7 +84,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def handle_expect_100(self) -> bool:
         should_continue = super().handle_expect_100()
-        self.wfile.flush()
+        self.wfile.flush()  # output is buffered, but the SDK waits for "100 Continue" before it sends the body
         return should_continue
 
     def _forward(self, body: bytes, fault: Fault) -> None:

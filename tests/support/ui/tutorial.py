@@ -56,7 +56,7 @@ class TutorialRunner(ExitStack):
         self.environment = environment
         self.cloud = cloud
         self.source_command = ":"  # the latest `. FILE` command, which is repeated in each new shell; ":" does nothing
-        self.output = ""
+        self.output = ""  # of all finished commands, for the test to inspect
 
     def follow(self, is_short):
         page = (ROOT / "docs/tutorial/the-loop-by-hand.md").read_text()
@@ -69,7 +69,7 @@ class TutorialRunner(ExitStack):
         for language, content in re.findall(code_block, page, re.MULTILINE | re.DOTALL):
             if language == "python":
                 if self.cloud != "azure" and "for Azure" in content:
-                    continue
+                    continue  # this version of bucket.py would overwrite the one for Google Cloud
                 first_line = re.match(r"# (?P<file_name>\w+\.py)", content)
                 (self.folder / first_line["file_name"]).write_text(content)
             elif language == "text":
@@ -92,6 +92,7 @@ class TutorialRunner(ExitStack):
         if command.startswith(". "):
             self.source_command = command
         elif command.startswith("fedbucket emulate") and "--until-finished" not in command:
+            # This command keeps running, so start it in the background.
             self.emulator = self.enter_context(EmulateProcess(shlex.split(command), self.folder, self.environment))
             self.watch(shown)
         else:

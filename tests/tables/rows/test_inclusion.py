@@ -124,8 +124,9 @@ def test_the_privacy_statement_names_the_criteria(privacy):
 def test_scoring_warns_of_rows_outside_the_criteria():
     table = table_of(INPUTS, include=ADULTS | {"y": {"one_of": ["0", "1"]}})
     block = {"age": ["17", "30", ""], "day": ["2020-01-01"] * 3, "ward": ["a"] * 3}
-    check = InputCheck(table, {"age": (0, 99), "day": (0, 1e6)})
+    check = InputCheck(table, ranges={"age": (0, 99), "day": (0, 1e6)})
     check.add(block, parse_block(table.features, block))
+    # The age 17 and the missing age fail. The criterion on y is ignored, because rows to score have no outcome.
     assert check.list_notes()[-1].startswith("2 of 3 rows do not meet")
 
 
@@ -134,7 +135,7 @@ def test_scoring_warns_of_the_month_after_a_long_range():
     block = {"age": ["30"] * 2, "day": ["2019-12-31", "2020-01-15"], "ward": ["a"] * 2}
     # The model's dates span ten years. They end just before 31 December, which is close enough to get no warning.
     end = date(2019, 12, 31).toordinal() - 0.2
-    check = InputCheck(table, {"age": (0, 99), "day": (end - 3650, end)})
+    check = InputCheck(table, ranges={"age": (0, 99), "day": (end - 3650, end)})
     check.add(block, parse_block(table.features, block))
     assert "1 of 2 values later" in " ".join(check.list_notes())
 
@@ -193,6 +194,7 @@ def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
 
 @pytest.mark.parametrize(("min_rows", "is_sent"), [(1, True), (30, False)])
 def test_too_few_held_out_rows_are_left_out_of_the_evaluation(tmp_path, min_rows, is_sent):
+    """About a fifth of the 60 adults are held out. A site with fewer held-out rows than `min_rows` sends zeros."""
     send, _, plan = set_up_site(tmp_path, min_rows, NO_PRIVACY)
     assert send(round_=0).any()
     assert send(len(plan) - 1).any() == is_sent  # the last round evaluates the model

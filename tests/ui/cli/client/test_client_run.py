@@ -1,6 +1,7 @@
 """`fedbucket client run` and `client evaluate`: a self-hosted client.
 
 `Participation` is the command's polling loop. With `alone=True`, it assumes that the client has no other process.
+Its `poll()` returns True if nothing failed, even if there was no work. PLAIN is a study of two rounds without privacy.
 """
 
 import io
@@ -187,7 +188,7 @@ def test_evaluate_scores_the_model_and_sends_nothing(tmp_path: Path):
     evaluated = CliRunner().invoke(main, [*command, "--json"])
     evaluation = json.loads(evaluated.output)
     assert evaluation["round"] == 2
-    assert evaluation["federated"]["rows"] == 5
+    assert evaluation["federated"]["rows"] == 5  # the held-out rows that `write_data` writes by default
     assert evaluation["constant"]["answer"] == "majority class"
     # The federated model is untrained, so the local-only model must be at least as good.
     assert evaluation["alone"]["metrics"]["accuracy"] >= evaluation["federated"]["metrics"]["accuracy"]
@@ -218,6 +219,7 @@ def test_once_skips_a_round_in_progress(tmp_path: Path):
     machine = ClientMachine(tmp_path, PLAIN)
     machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 1000"))
     machine.start()
+    # This marker makes it look as if another process had just started to train round 0.
     open_state(machine.state).create(str(keys.Attempt("orchard", 0, 0)), b"{}")
     status, log = machine.run("--once")
     assert status == 0, log
@@ -304,6 +306,7 @@ def test_only_task_errors_delay_the_retry():
     # After a failure, polls skip the round without an error until TIME_LIMIT has passed, so the fourth poll retries.
     assert successes == [False, True, True, False]
     assert len(attempts) == 2
+    # After a store error, the very next poll retries.
     failure = StoreUnavailable("no answer")
     participation = Participation(replace(federation.client("birch"), learn=learn), alone=True)
     assert not participation.poll()

@@ -31,7 +31,10 @@ SETTINGS = Path("loans/federation.toml")
 
 @pytest.fixture
 def run_fedbucket(run_cli):  # noqa: F811
-    """The function `run_cli`, in a folder with the short study "loans" of the clients a, b and c."""
+    """The function `run_cli`, in a folder with the short study "loans" of the clients a, b and c.
+
+    The study has the default settings: secure aggregation, δ = 1e-5, ε = 4 for a run, and ε = 1 for `statistics`.
+    """
     run_cli("new", "loans", "--from", *(write(name, 400, seed) for seed, name in enumerate("abc")))
     edit(SETTINGS, r"rounds = 15", "rounds = 1")
     Path("loans/local.toml").write_text("baselines = false")
@@ -64,6 +67,7 @@ def test_start_lists_what_becomes_public_and_asks_on_a_terminal(run_fedbucket, m
     monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     words = ["start", str(SETTINGS), "--parent", Path("bucket").resolve().as_uri(), "--task", "table", *flags]
     result = CliRunner().invoke(main, words, input=answer)
+    # The levels of a category, and the names of two ignored columns.
     for fact in ("'car', 'house', 'school'", "'patient_id'", "'comment'"):
         assert fact in result.output
     assert "persons: a 1" in result.output  # only the first digit of site a's count, which is 100 to 199
@@ -113,6 +117,7 @@ def test_seeds_give_the_composed_epsilon(run_fedbucket):
 
 @pytest.mark.lengthy
 def test_every_output_of_a_masked_study_has_both_epsilons(run_fedbucket):
+    """Beside the study's ε, each output gives the larger ε that holds if secure aggregation fails."""
     outputs = {"run": run_fedbucket("run", SETTINGS, "--out", "one"), "status": run_fedbucket("status", "one")}
     run_fedbucket("run", SETTINGS, "--out", "two", "--simulate")
     outputs |= {"watch": run_fedbucket("watch", "one", "--once"), "compare": run_fedbucket("compare", "one", "two")}
@@ -128,6 +133,7 @@ def test_every_output_of_a_masked_study_has_both_epsilons(run_fedbucket):
     for name, text in outputs.items():
         numbers = map(float, re.findall(r"\d+\.\d+", text))
         assert any(-0.006 < number - fallback_epsilon < 0.1 for number in numbers), name
+    # These outputs also disclose that the schema is public.
     for name in ("run", "status", "predict", "json", "page"):
         assert re.search("[Tt]he schema", outputs[name]), name
     assert "if secure aggregation fails" in run_fedbucket("statistics", SETTINGS)
@@ -146,7 +152,7 @@ def test_rare_level_passes_with_probability_below_delta(run_fedbucket, epsilon):
     study = plan_statistics_study(read_federation(SETTINGS), epsilon)
     rare_count = 20  # `MIN_PERSONS`: the name of a level with fewer persons must stay hidden
     noise_needed_to_pass = study.threshold - rare_count
-    chance_per_column = norm.sf(noise_needed_to_pass / study.error)
+    chance_per_column = norm.sf(noise_needed_to_pass / study.error)  # `error` is the noise's standard deviation
     assert len(study.table.columns) * chance_per_column <= 1.0001e-5  # δ, with a margin for rounding
 
 

@@ -49,7 +49,7 @@ def test_no_privacy_writes_settings_that_the_clients_agree_to(propose, model):
 
 @pytest.mark.parametrize("options", [("--epsilon", 0), ("--epsilon", "nan"), ("--epsilon", 2, "--no-privacy")])
 def test_an_impossible_epsilon_is_a_usage_error(tmp_path, options):
-    result = run("new", tmp_path / "study", *options, "--from", __file__)
+    result = run("new", tmp_path / "study", *options, "--from", __file__)  # any existing file will do
     assert result.exit_code == 2
     assert "--epsilon" in text(result)
 

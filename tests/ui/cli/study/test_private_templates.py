@@ -32,7 +32,11 @@ def invoke(*words, status=0):
 
 @pytest.fixture
 def private(tmp_path):
-    """The federation.toml of the default template, with DP-SGD at ε = 4."""
+    """The federation.toml of the default template, with DP-SGD at ε = 4.
+
+    It has ten rounds, and three sites with 150 examples on average. The sampling probability is 0.25, and the clip norm
+    and the learning rate are 1.
+    """
     invoke("new", tmp_path / "clinic", "--epsilon", 4, "--mechanism", "dp-sgd")
     return tmp_path / "clinic/federation.toml"
 
@@ -67,6 +71,7 @@ def test_private_template_is_consistent(tmp_path, template, sites, mechanism):
     [("--mechanism dp-sgd", 2), ("--sites 1", 2), ("--sites 4 --deployed .", 2), ("--epsilon 1e-5", 1)],
 )
 def test_options_that_cannot_apply_write_nothing(tmp_path, options, status):
+    """A usage error has the status 2. An ε below the minimum of 0.001 is an invalid setting, with the status 1."""
     refused_option = options.split()[0]
     assert refused_option in invoke("new", tmp_path / "own", *options.split(), status=status).output
     assert not (tmp_path / "own").exists()
@@ -85,6 +90,7 @@ def test_the_default_takes_100_masked_full_batch_steps_and_learns(tmp_path):
     assert settings["secure_aggregation"] is not None
     assert summary["federated_accuracy"] > 0.8
     baseline = baseline_training_settings(read_federation(tmp_path / "own/federation.toml"), ["hospital-a"])
+    # With one step per round, the server's Adam does the real training, so the baseline must use Adam too.
     assert baseline.optimizer == "adam"
 
 
@@ -193,6 +199,7 @@ def test_gradient_norms_are_per_example_and_unclipped():
     ],
 )
 def test_near_constant_means_no_clearly_better_metric(model, constant, expected, on_test_set):
+    """A clear gain exceeds 5 % of the constant's distance from a perfect score: 0.025 at 0.5, but 0.0025 at 0.95."""
     metrics = {"federated": model, "constant": constant}
     summary = {"metrics": metrics if on_test_set else {}, "by_client": {"a": {"metrics": metrics}}, "gains": {}}
     assert is_near_constant(summary) == expected
@@ -204,6 +211,7 @@ def test_private_run_reports_noise_and_gradients(private, tmp_path):
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     assert summary["federated_accuracy"] > 0.75
     assert not summary["near_constant"]
+    # "clipped" is the share of examples whose gradient exceeds the clip norm. It falls as the model learns.
     assert summary["gradients"]["models"]["first"]["clipped"] > summary["gradients"]["models"]["last"]["clipped"] > 0
     assert "noise multiplier" in output
     assert "not private" in output
