@@ -88,7 +88,7 @@ class Plot:
         return round(self.top + from_top, 1)
 
     def levels(self, values: Sequence[float]) -> list[Markup]:
-        """Horizontal grid lines, labelled at the left."""
+        """Horizontal grid lines at these y values, labelled at the left."""
         right = self.left + self.width
         parts = []
         for value in values:
@@ -133,6 +133,6 @@ class Plot:
         return [tag("rect", class_="tint", **box), text(label, class_="small dim end", x=right - 6, y=bottom - 5)]
 
     def level(self, value: float, class_: str) -> Markup:
-        """A dashed horizontal line at y = `value`."""
+        """A dashed reference line at y = `value`. For the grid lines, see `levels`."""
         y = self.y(value)
         return tag("line", class_=f"level {class_}", x1=self.left, x2=self.left + self.width, y1=y, y2=y)

@@ -146,7 +146,7 @@ def conditions(task: Task, runs: int) -> dict[str, Any]:
         "cores": os.cpu_count(),
         "python": platform.python_version(),
         "numpy": version("numpy"),
-        "flower": FLOWER[0],
+        "flower": FLOWER[0],  # the pinned requirement, as "flwr==VERSION"
         "nvflare": NVFLARE[0],
     }
 

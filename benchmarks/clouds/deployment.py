@@ -95,7 +95,7 @@ class Deployment:
                 thread = Thread(target=self._run_timer, args=[party])
                 thread.start()
                 running.callback(thread.join)
-            running.callback(self._shutdown.set)
+            running.callback(self._shutdown.set)  # callbacks run in reverse, so this comes before the joins
             yield
 
     def restart(self, party: str, changes: Mapping[str, Any] | None = None, alerts: bool = True) -> None:
@@ -109,10 +109,11 @@ class Deployment:
         """Start the emulated cloud services for one identity, and return the environment variables that select them."""
         metadata = Metadata(self.sts.google, who)
         platform = AppService(self.sts.trusted)
+        # `internet` answers for these hosts through a proxy on the loopback interface.
         sites: dict[str, Site] = {
             "metadata.google.internal": metadata,
             "169.254.169.254": metadata,
-            "169.254.129.5": platform,
+            "169.254.129.5": platform,  # Azure's managed identity
             "sts.googleapis.com": self.sts,
             "iamcredentials.googleapis.com": allowed_locations,
             "storage.googleapis.com": self._storage_gateway(upstream),

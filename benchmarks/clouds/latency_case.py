@@ -68,12 +68,14 @@ class _ProxiedPlacement(Placement):
     client_variables: dict[str, str]
 
     def secrets(self, client: str) -> dict[str, str]:
+        """Add the proxy's address to the environment variables that only a client's functions get."""
         return super().secrets(client) | self.client_variables
 
 
 def measure(case: Case, scratch: Path) -> dict[str, Any]:
     """Run the study's first rounds, and return the mean time and requests per round, without the warm-up rounds."""
     folder = read_folder(_create_study(case, scratch))
+    # `client_variables` is filled below, once the clients' proxy is running.
     placement = _ProxiedPlacement(folder, case.cloud, client_variables={}, clouds=(case.cloud,), has_own_hardware=False)
     settings = placement.settings()
     rounds = range(_WARM_UP_ROUNDS, min(_WARM_UP_ROUNDS + case.rounds, settings.total_rounds))
@@ -129,6 +131,7 @@ def _require_all_answers(case: Case, settings: FederationSettings, rounds: range
         if not all(answer in recorder.created for answer in answers):
             sys.exit(f"Round {number} lacks a site's update")
         shares = [str(keys.UnmaskAnswer(settings.name, client, number)) for client in settings.roster]
+        # Unmasking can finish before every client has sent its shares.
         if case.masks and not any(share in recorder.created for share in shares):
             sys.exit(f"Round {number} was not unmasked")
 

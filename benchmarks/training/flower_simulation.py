@@ -61,7 +61,7 @@ def main() -> None:
 
     def server(context: Context) -> ServerAppComponents:
         strategy = FedAvg(
-            fraction_evaluate=0.0,
+            fraction_evaluate=0.0,  # only the server evaluates, with `evaluate_fn`
             min_fit_clients=training.clients,
             min_available_clients=training.clients,
             initial_parameters=ndarrays_to_parameters([tensor.numpy() for tensor in initial_weights.values()]),

@@ -40,7 +40,11 @@ SHAPES: dict[str, tuple[int, ...]] = {
 
 
 def average(model: bytes, updates: Sequence[tuple[bytes, int]], workers: int = 1) -> tuple[bytes, Change]:
-    """Return the next model's file and its change. `updates` holds each update's file and number of examples."""
+    """Return the next model's file and its change. `updates` holds each update's file and number of examples.
+
+    The returned file always has the metadata {"round": "1"}. The change holds two norms: `moved` is ‖new − old‖, and
+    `old` is ‖old‖. Its `relative` is their ratio, rounded to six digits.
+    """
     rule = None
     if updates:
         rule = mean_of([(store_and_open(data), count) for data, count in updates])
@@ -93,6 +97,7 @@ def test_stripes_of_one_element_give_the_same_bytes(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(mean_module, "STRIPE_ELEMENTS", 1)
     files = []
     for arrays, count in WEIGHTED_UPDATES:
+        # The updates lack the model's integer tensor "count".
         small_update = {name: arrays[name] for name in small_model if name in arrays}
         files.append((file_of(small_update, {}), count))
     expected = {name: EXPECTED[name] for name in small_model}

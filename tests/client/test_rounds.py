@@ -1,4 +1,9 @@
-"""A client's round: when it trains, and what it stores and uploads."""
+"""A client's round: when it trains, and what it stores and uploads.
+
+A client answers a round when a *ticket* arrives in its inbox, or when its timer starts a *sweep*. It stores the answer
+in its private state as a *release*, and then uploads it. `learners[client].calls` lists the rounds that it trained.
+`assert_sound` checks that each upload has one version, equals its release and, under DP, was charged once.
+"""
 
 import logging
 import time
@@ -276,7 +281,7 @@ def test_run_finished_during_training_gets_no_release(settings: FederationSettin
 def test_a_model_other_than_the_ticket_names_is_refused():
     federation = open_first_round()
     with pytest.raises(DifferentContent, match=f"the ticket names {'0' * 64}"):
-        client_rounds.train(federation.client("birch"), "orchard", 0, "0" * 64)
+        client_rounds.train(federation.client("birch"), "orchard", 0, model_sha256="0" * 64)
     assert federation.learners["birch"].calls == []
     assert not uploaded(federation)
     assert RELEASE not in contents(federation.states["birch"])
@@ -376,7 +381,7 @@ def test_clock_rollback_does_not_block_training():
     federation.clock.advance(-0.5)  # within the rounding of a store that reports whole seconds
     federation.sweep_client("birch")
     assert not uploaded(federation)
-    federation.clock.advance(-86_400)
+    federation.clock.advance(-86_400)  # an attempt that lies more than the time limit in the future counts as old
     federation.sweep_client("birch")
     assert uploaded(federation)
 
@@ -393,6 +398,7 @@ def test_the_newest_attempt_counts():
     federation.sweep_client("birch")
     assert uploaded(federation)
     attempts = [key for key in contents(federation.states["birch"]) if "attempts" in key]
+    # Each start of training writes a marker, and so does each failure.
     starts = 3
     failures = 2
     expected_keys = [str(keys.Attempt("orchard", 0, number)) for number in range(starts + failures)]

@@ -11,7 +11,7 @@ import sys
 from click.testing import CliRunner
 
 import fedbucket
-from fedbucket.commands import main
+from fedbucket.commands import main  # the old module name, which every version can import
 
 if __name__ == "__main__":
     print(fedbucket.__version__, flush=True)

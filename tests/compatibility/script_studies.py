@@ -1,7 +1,7 @@
 """Write an unfinished custom-loop study or a pickled estimator, with whichever fedbucket is importable.
 
 `python script_studies.py own-loop|estimator` works in the current directory. It imports nothing of the tests, because
-`make_fixtures` runs it under earlier versions.
+`make_fixtures` runs it under earlier versions. For the same reason, it imports fedbucket's modules by their old names.
 """
 
 import json
@@ -40,7 +40,7 @@ def relocate_clients(old, new):
 def poll_clients():
     """Let each client submit or unmask, and then let the parent act."""
     for file in CLIENT_FILES:
-        with suppress(TimeoutError, StopIteration):
+        with suppress(TimeoutError, StopIteration):  # no round awaits this client's weights
             round_ = next(fedbucket.connect(file, quiet=True).rounds(timeout=0))
             round_.submit({name: array + 0.1 for name, array in round_.weights.items()})
     run_command("parent", "run", parent_url(), "--once")
@@ -56,6 +56,7 @@ def write_own_loop():
     for file in CLIENT_FILES:
         state = Path("private", file.stem).resolve().as_uri()
         pins = f'parent = "{parent_url()}"\nsettings_sha256 = "{digest}"\n'
+        # `state` is a top-level setting, so it goes first. The pins extend [[agreement]], the file's last section.
         file.write_text(f'state = "{state}"\n{file.read_text()}{pins}')
         run_command("privacy", "open", file)
     run_command("start", settings, "--parent", parent_url())

@@ -137,7 +137,7 @@ def test_private_masked_model_is_the_same_at_every_member(consortium):
     assert highest_dose.split(",")[0] == "ill"
     for site, member in consortium.members.items():
         ledger = json.loads(member(consortium.root / site, "privacy", "ledger", "client.toml", "--json"))
-        assert ledger["epsilon_spent"] > 3.9
+        assert ledger["epsilon_spent"] > 3.9  # the study has the default ε = 4
 
 
 def test_an_exact_regression_counts_the_rows_of_all_members(consortium):
@@ -170,6 +170,7 @@ def test_release_tolerates_heartbeats_and_version_files(consortium):
     bucket = consortium.root / "parent/grove"
     senders = find_heartbeat_senders(bucket)
     current_sites = {site for site, member in consortium.members.items() if member is not consortium.released}
+    # version.json names the oldest version that can run the study. The list is empty if there is no such file.
     required_versions = [json.loads(path.read_text())["version"] for path in bucket.glob("public/beside/version.json")]
     if consortium.version == "0.2.0" and is_current_parent:  # 0.2.0 writes neither heartbeats nor version.json
         assert senders == current_sites | {"public"}
@@ -217,7 +218,7 @@ def assert_confirmation_is_needed(consortium):
     refusal = " ".join(current(consortium.root, *start, expected=1).split())
     outdated = [site for site, member in consortium.members.items() if member is consortium.released]
     assert f"{' and '.join(outdated)} may still run 0.2.0" in refusal
-    if consortium.parent is consortium.released:
+    if consortium.parent is consortium.released:  # 0.2.0 sends no heartbeat that would state its version
         assert "the coordinator is unknown" in refusal
     else:
         assert "the coordinator is unknown" not in refusal

@@ -53,6 +53,7 @@ def read_page(source):
 
 @pytest.fixture(scope="module")
 def grove(tmp_path_factory):
+    """The consortium "grove", which has finished its study "grove.first"."""
     grove = MemberFolders(tmp_path_factory.mktemp("notices"))
     finish(grove, table=COUNT, rounds=1)
     return grove
@@ -93,8 +94,9 @@ def test_a_comparison_names_the_run_of_every_notice(outputs):
 
 def test_a_table_model_takes_its_warnings_as_text_too():
     model = TableModel(None, "none", is_fitted=True, warnings=("Old.",), notices=(Notice("unfinished", "New."),))
+    # `replace` runs the constructor again, which must not duplicate the warnings.
     assert replace(model, is_fitted=False).warnings == ("New.", "Old.")
-    assert [notice.code for notice in model.notices] == ["unfinished", "recorded"]
+    assert [notice.code for notice in model.notices] == ["unfinished", "recorded"]  # a plain text gets "recorded"
 
 
 def test_the_sheet_folds_only_the_listed_details(outputs):
@@ -139,6 +141,7 @@ TASK = {
 # For each notice's code, the settings that cause the notice.
 SETTINGS_BY_CODE = {
     "per-site": {"table": COUNT | {"per_site": True}},
+    # An ε above 10 is weak. The ε of 9.5 rises above that limit only if secure aggregation fails.
     "weak-epsilon": {"privacy": PRIVACY | {"epsilon": 11.0}},
     "weak-fallback": {"privacy": PRIVACY | {"epsilon": 9.5}, "secure_aggregation": {}},
     "no-collusion": {"secure_aggregation": {"colluding": 0}},

@@ -111,7 +111,7 @@ def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
             time.sleep(0.01)
         os.killpg(process.pid, signal.SIGINT)  # like Ctrl-C in a terminal, this also reaches the forks
         _, stderr = process.communicate(timeout=WAIT_TIMEOUT)
-    assert process.returncode == 130, stderr
+    assert process.returncode == 128 + signal.SIGINT, stderr
     assert "Traceback" not in stderr
     with pytest.raises(ProcessLookupError):  # no process of the group is left
         os.killpg(process.pid, signal.SIGKILL)

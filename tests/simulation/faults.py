@@ -55,7 +55,7 @@ class Faults:
         """
         scheduler = self._scheduler
         task = scheduler.current
-        if task is None:
+        if task is None:  # the call does not come from a simulated function
             return _NO_FAULT
         scheduler.step += 1
         if bucket in self.unreachable:
@@ -71,7 +71,7 @@ class Faults:
         else:
             factor = 1
             options = _READ_FAULTS
-        scheduler.interrupt(name, factor)
+        scheduler.interrupt(name, factor)  # may let another function run first
 
         fault = self._choices.maybe_choose(name, self.rate * factor, options)
         if fault in BEFORE:

@@ -3,7 +3,11 @@
 `laws.check` calls `check` for each client. The checks read the history that each bucket records (see `buckets.Bucket`).
 A *task* is one invocation of a serverless function. A *step* is the number of store calls so far, so
 `existed_at(key, step - 1)` means that `key` was created strictly before that step. To *withdraw* is to skip one round.
-`bucket.first` maps each key to its first creation.
+A *release* is the copy of an answer that a client stores in its private state before uploading it.
+
+`bucket.first` maps each key to its first creation, and `bucket.attempts` lists all writes, including the failed ones.
+`bucket.tampered` holds the keys that an injected fault replaced or removed. `began` and `ended` are steps, whereas
+`began_at` is in seconds.
 """
 
 import json
@@ -160,9 +164,8 @@ def _ledger_is_correct(world: World, client: str) -> None:
         raise Violation("no budget is exceeded", f"{client} spent ε = {spent} of {budget.epsilon}, {budget.unit}")
     entries = {creation.sha256: creation for key, creation in state.first.items() if key.startswith(keys.LEDGERS)}
     for digest, charge in chain.charges.items():
-        if (
-            charge.federation != "meadow"
-        ):  # a second study, whose charges `others.ExternalActors` adds without any training
+        # "meadow" is a second study, whose charges `others.ExternalActors` adds without any training.
+        if charge.federation != "meadow":
             _charge_was_justified(world, client, charge.round, entries[digest])
     _releases_match_ledger(world, client, chain, entries, paid_rounds)
 
@@ -170,6 +173,7 @@ def _ledger_is_correct(world: World, client: str) -> None:
 def _releases_match_ledger(
     world: World, client: str, chain: Chain, entries: dict[str, Creation], paid_rounds: list[int]
 ) -> None:
+    """Check every release and withdrawal. `entries` maps the digest of each ledger entry to its creation."""
     state = world.states[client]
     for key, creation in state.first.items():
         match keys.parse(key):

@@ -9,7 +9,8 @@ reconstructed secrets, or the reason why the round is void.
 `existed_at(key, step - 1)` means that `key` was created strictly before that step.
 
 One injected fault is *another tool*: a program that uploads in a client's name, in place of the client's own functions.
-Such uploads are marked `by_hand`, and they may be invalid.
+Such uploads are marked `by_hand`, and they may be invalid. Other faults replace or remove objects, whose keys are then
+in the bucket's `tampered`.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ def owes_shares(world: World, task: Task, client: str, round_: int) -> None:
 
 
 def owes_requests(world: World, task: Task, round_: int, exempt_clients: set[str]) -> None:
-    """The task that freezes a cohort must request shares from all clients, including non-members."""
+    """The task that freezes a cohort must request shares from all clients, including non-members.
+
+    `exempt_clients` need no ticket, because an injected fault made their inbox fail during this task.
+    """
     name = world.settings.name
     if world.parent.has(keys.Outcome(name, round_)):
         return
@@ -80,6 +84,7 @@ def owes_outcome(world: World, task: Task, round_: int) -> None:
     is_undisturbed = not parent.tampered and not world.external.by_hand
     is_late = parent.age(key, task.began_at) > DEADLINE + _CLOCK_RESOLUTION
     is_due = cohort.void or is_late
+    # After a disturbance some answers may be invalid, so their number alone does not make the outcome due.
     if not is_due and is_undisturbed:
         is_due = len(responders) >= threshold(world)
     if is_due:
@@ -146,6 +151,7 @@ def _check_one_cohort_per_round(world: World, client: str, round_: int) -> None:
     answers = _attempted_answers(world, client, round_)
     self_mask_owners = set()
     pair_mask_owners = set()
+    # A dealer's shares reveal its self mask, and its pairwise masks with the clients in `shares.pairs`.
     for _, answer in answers:
         for dealer, shares in answer.shares.items():
             if shares:
@@ -191,7 +197,7 @@ def _check_charged_before_masking(world: World, client: str) -> None:
     for update in world.masking.plaintexts.values():
         if update.client != client or update.by_hand:
             continue
-        if update.round not in charge_steps or charge_steps[update.round] > update.at:
+        if update.round not in charge_steps or charge_steps[update.round] > update.at:  # `at` is a step here
             raise Violation(
                 "nothing is masked before it is paid for", f"{client} masked its update of round {update.round}"
             )
@@ -204,6 +210,7 @@ def _check_outcome(world: World, cohort: Cohort, decision: Outcome) -> None:
         raise Violation("invalid shares are not used", f"round {cohort.round}: {decision.answers}")
     if not decision.void and len(decision.answers) < threshold(world):
         raise Violation("unmasking needs as many answers as the threshold", f"round {cohort.round}: {decision.answers}")
+    # The remaining checks ask why unmasking failed. A void cohort or a tampered bucket is reason enough.
     if not decision.void or cohort.void or world.parent.tampered:
         return
 
@@ -223,6 +230,7 @@ def _check_outcome(world: World, cohort: Cohort, decision: Outcome) -> None:
     if wrongly_blamed or disputes_among_honest:
         raise Violation("no honest client is blamed", f"round {cohort.round}: {sorted(blamed)}, {disputes}")
     if not blamed and not disputes:
+        # The simulated scenarios set `secure_aggregation.colluding` to 0.
         asked = set(world.scenario.clients) - list_excluded_clients(previous, colluding=0)
         _check_abandonment(world, cohort.round, asked)
 

@@ -44,6 +44,7 @@ def test_euler_maruyama_converges_to_the_transition(generator):
     start = 1.0
     exact_cdf = norm(process.contraction * start, process.noise_sd).cdf
     assert kstest(euler_maruyama(process, start, steps=256, paths=20_000, generator=generator), exact_cdf).pvalue > 0.01
+    # Four steps are too coarse, which shows that the test can detect a wrong distribution.
     assert kstest(euler_maruyama(process, start, steps=4, paths=20_000, generator=generator), exact_cdf).pvalue < 1e-6
 
 
@@ -197,6 +198,7 @@ def test_calibration_refuses_a_bad_value_by_its_name(name, value):
 
 
 def test_vanishing_contraction_is_refused():
+    """The debiased variance contains e^(2θt), and e^800 overflows a float64."""
     with pytest.raises(ValueError, match="theta and time"):
         OrnsteinUhlenbeck(theta=1.0, time=400.0, sigma=1.0)
 

@@ -1,4 +1,7 @@
-"""The additive model's site effects, which give each site its own intercept. `classes = 0` means a numeric target."""
+"""The additive model's site effects, which give each site its own intercept. `classes = 0` means a numeric target.
+
+`pair_rounds` adds a second fit, for interactions between pairs of inputs.
+"""
 
 import numpy as np
 import pytest
@@ -76,6 +79,7 @@ def test_shrinkage_spares_an_unusual_site():
     shrunk_effects = list(model.predictor.site_effects.values())
     # The sites are alike, so their effects shrink well below the raw estimates.
     assert np.std(shrunk_effects) < 0.4 * np.std(raw_effects)
+    # Until a site is chosen, the model says that it predicts for the average site. For similar sites, that is a note.
     assert [notice.severity for notice in model.notices] == ["note"]
     assert model.at_site("s0").notices == ()
     model, _ = fit_sites(sites | {"s0": draw(200, 0, level=2.0)})
@@ -92,6 +96,7 @@ def test_evaluation_uses_site_effects_without_a_warning():
     scores = np.concatenate(site_scores)
     events = np.concatenate([rows.values["y"] == 1 for rows in sites.values()])
     assert model.evaluation.metrics["auc"].value == pytest.approx(auc(scores, events), abs=0.01)
+    # The only warning is that no site has been chosen for predictions. It is not part of the study's results.
     assert [notice.code for notice in model.notices] == ["mean-intercept"]
     assert model.at_site("hill").warnings == ()
     assert model.results["notices"] == []
@@ -110,10 +115,11 @@ def test_true_risks_are_not_called_miscalibrated(rate):
 
 @pytest.mark.parametrize(("factor", "is_found"), [(0.55, True), (0.9, False)])
 def test_a_skewed_amount_is_judged_by_its_ratio(factor, is_found):
+    """Both errors are small beside the target's spread. Only 0.55 is off by more than the tolerated factor of 1.4."""
     rows = draw(5000, 0, classes=0)
     rows.values["y"][:] = np.exp(1.7 * rows.values["dose"])
     outputs = np.full((5000, 1), factor * rows.values["y"].mean())
-    assert bool(find_miscalibration(table_of(INPUTS, 0), [(outputs, rows)])) == is_found
+    assert bool(find_miscalibration(table_of(INPUTS, classes=0), [(outputs, rows)])) == is_found
 
 
 @pytest.mark.parametrize("unlisted_rows", [0, 400])

@@ -46,12 +46,12 @@ TOKENIZERS = {
     "a table of replacements": normalizer(charsmap("~" * 10**4)),
     "an empty pattern": normalizer(replace("", "~")),
     "a backtracking pattern": normalizer(replace("Erika(.*)*x", "", "Regex")),
-    "too many steps": normalizer(*[{"type": "BertNormalizer"}] * 17),
+    "too many steps": normalizer(*[{"type": "BertNormalizer"}] * 17),  # the limit is 16
     "repeated byte levels": {"pre_tokenizer": {"type": "Sequence", "pretokenizers": [{"type": "ByteLevel"}] * 12}},
     "a backtracking split": {"pre_tokenizer": {"type": "Split", "pattern": {"Regex": "(a+)+b"}}},
     "an unknown step": {"normalizer": {"type": "Future"}},
     "a repeated text": template(*[TEXT] * 100),
-    "many special tokens": template(TEXT, SPECIAL, special_length=31),
+    "many special tokens": template(TEXT, SPECIAL, special_length=31),  # the limit is 8
     "long words": {"model": {"type": "WordPiece", "vocab": {}, "max_input_chars_per_word": 10**6}},
     "a long unknown token": {"model": {"type": "WordLevel", "vocab": {"?" * 10**5: 0}, "unk_token": "?" * 10**5}},
     "no model": {"model": None},
@@ -87,7 +87,7 @@ def test_an_encoder_that_is_too_large_is_refused(encoders, tmp_path, modality, c
 def test_a_tokenizer_that_lengthens_texts_reads_fewer_characters():
     plain = {"model": {}} | template(SPECIAL, TEXT, SPECIAL)
     longer = plain | normalizer(replace("~", "~" * 1000), replace(" {2,}", " ", "Regex"))
-    assert limit_text_length(plain, size=256) == 20_000
+    assert limit_text_length(plain, size=256) == 20_000  # the limit in characters for any text; `size` is in tokens
     assert limit_text_length(longer, size=256) == 750  # at most 750,000 characters after an expansion by 1,000
 
 
@@ -95,6 +95,6 @@ def test_a_tokenizer_that_lengthens_texts_reads_fewer_characters():
 def test_a_lost_encoder_fails_whatever_the_cache_holds(encoders, tmp_path, cells):
     encoder = pin_encoder(str(encoders["text"]), "text", "note")
     cache = EmbeddingCache()
-    Embedder(encoder, None, cache, "a").embed(cells, tmp_path)
+    Embedder(encoder, folder=None, cache=cache, label="a").embed(cells, tmp_path)
     with pytest.raises(TaskError, match="found no"):
-        Embedder(encoder, tmp_path / "gone", cache, "a").embed(cells, tmp_path)
+        Embedder(encoder, folder=tmp_path / "gone", cache=cache, label="a").embed(cells, tmp_path)

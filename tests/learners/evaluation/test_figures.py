@@ -99,6 +99,7 @@ def test_intervals_cover_and_are_given_for_large_tables(kind):
         trials[rows] = [trial for evaluation in runs for trial in score_evaluation(evaluation, outputs, outcomes)]
     pooled = summarise_trials([trial for group in trials.values() for trial in group])
     large = summarise_trials(trials[8000])
+    # The entry "calibration plot" only records whether a plot was possible. It has no interval.
     for name in pooled.keys() - {"calibration plot"}:
         assert pooled[name]["coverage"] >= 0.9, name
         assert large[name]["given"] == 1, name  # the share of the figures that were not withheld
@@ -107,7 +108,7 @@ def test_intervals_cover_and_are_given_for_large_tables(kind):
 def test_metrics_are_withheld_if_all_rows_share_the_last_bin(generator):
     _, outcomes = predictions("few values", 400, generator)
     edges = expit(np.array([-7.8, -7.5, -7.2]))
-    # The edges are so low that all rows fall into the last of the four bins.
+    # The edges are so low that all rows fall into the last of the four bins. The shape is (outputs, outcomes, bins).
     counts = np.array([[[0.0, 0, 0, (outcomes == outcome).sum()] for outcome in (0, 1)]])
     evaluation = evaluate_risks(RiskCounts(RiskBins(edges), counts, DEFAULT_NOISE_SD))
     assert "auc" not in evaluation.metrics
@@ -126,6 +127,7 @@ def test_row_bound_holds_for_any_state_and_prediction(classes, generator):
     sums = RiskSums(classes, is_noised=True) if classes else ErrorSums()
     norms = []
     for _ in range(300):
+        # A learner makes every state finite and limits it to ±1e100 before it uses the state. Do the same here.
         state = {
             name: np.clip(np.nan_to_num(tensor), -1e100, 1e100)
             for name, tensor in hostile_state(sums.initial_state(), generator).items()

@@ -50,6 +50,7 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
 def test_search_detects_unscaled_rows(name, monkeypatch):
+    """Plant a bug: every row's length is reported as 1, so that long rows are no longer scaled down."""
     monkeypatch.setattr(fit_sums.NodeDesign, "lengths", property(lambda design: np.ones(design._rows)))
     assert measure_sensitivities(learner_of(name), probes=6).max() > 1.5
 
@@ -84,6 +85,7 @@ def test_rounds_read_either_training_or_held_out_rows():
 
 @pytest.mark.parametrize("tensor_name", ["fit.weights", "extra"], ids=["wrong shape", "unknown name"])
 def test_wrong_tensors_are_refused_before_reading_rows(tensor_name):
+    """The rows are None, so any attempt to read them would raise a different error."""
     learner = learner_of("binary")
     with pytest.raises(InvalidTensorFile, match=tensor_name):
         learner.row_sum(0, {**learner.initial_state(), tensor_name: np.zeros(1)}, None)

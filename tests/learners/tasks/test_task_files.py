@@ -2,7 +2,7 @@
 
 `write` creates the sample task PROJECT. Its train() returns `nets.SCALE`, which is 1 by default, and its
 initial_weights() uses the modules in lib/ to return 6. A task's path is either its folder (`subpath` is "") or its
-main file (`subpath` is "task.py").
+main file (`subpath` is "task.py"). A keyword of `write`, such as `nets="…"`, sets the source of that module.
 """
 
 import shutil
@@ -23,6 +23,7 @@ from tests.support.learners.task_projects import PROJECT, digest, write
 
 
 def test_single_file_digest_ignores_neighbouring_files(tmp_path):
+    """No import names a helper: numpy.py is the task itself, fedbucket is a library, and data/ holds no code."""
     code = "import numpy, fedbucket, data\n"
     beside = {"other.py": "", "requirements.txt": "numpy", "fedbucket/__init__.py": "", "data/a.csv": ""}
     folder = write(tmp_path, {"numpy.py": code} | beside)
@@ -87,7 +88,7 @@ def test_a_member_has_a_task_only_with_the_same_modules(tmp_path, place, subpath
     approved = digest(write(tmp_path / "parent", PROJECT | {"requirements.txt": "einops"}) / subpath)
     member = tmp_path / "member"
     shutil.copytree(tmp_path / "parent", member / place)
-    assert load_array_task(member / list_task_files(member)[approved], None, approved).module.train() == 1
+    assert load_array_task(member / list_task_files(member)[approved], approved_sha256=approved).module.train() == 1
     write(member / place, nets="SCALE = -1")
     assert approved not in list_task_files(member)
 
@@ -105,9 +106,9 @@ def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, subpath, i
     with ZipFile(tmp_path / "dist/gcp-client.zip") as archive:
         archive.extractall(function)
     path = function / list_approvable_files(function)[digest(task)]
-    assert load_array_task(path, None, digest(task)).module.initial_weights() == 6
+    assert load_array_task(path, approved_sha256=digest(task)).module.initial_weights() == 6
     requirements = (function / "requirements.txt").read_text()
-    if task.is_dir():
+    if task.is_dir():  # requirements.txt belongs to a task only if the task is the whole folder
         assert "einops==0.8.1" in requirements
     else:
         assert "einops==0.8.1" not in requirements

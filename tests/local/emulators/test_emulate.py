@@ -70,6 +70,7 @@ def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
         emulator.wait_for("model 0 written")
         monkeypatch.setenv("STORAGE_EMULATOR_HOST", read_storage_address(emulator))
         sites = [fedbucket.connect(file, quiet=True) for file in tmp_path.glob("runs/loop/clients/*.toml")]
+        # A site reports the accuracy of the model that it received, so 0.9 belongs to the model after round 1.
         for accuracy in (0.5, 0.9, 0.6):
             for site in sites:
                 round_ = next(site.rounds(WAIT_TIMEOUT))
@@ -123,7 +124,11 @@ def test_the_notices_of_a_study_are_shown_before_it_is_emulated(tmp_path):
     create(tmp_path, "--epsilon", 50)
     messages = []
     LocalCloud(
-        read_folder(tmp_path / "loop/federation.toml"), "gcp", EmulatedRun(tmp_path / "run"), None, messages.append
+        read_folder(tmp_path / "loop/federation.toml"),
+        "gcp",
+        EmulatedRun(tmp_path / "run"),
+        init=None,
+        print_line=messages.append,
     )
     assert "warning: ε = 50 is a weak guarantee." in messages
 
@@ -147,6 +152,7 @@ def test_azure_option_names_missing_tools(tmp_path, monkeypatch):
     error = run("emulate", tmp_path / "loop/federation.toml", "--cloud", "azure", "--out", tmp_path / "run").stderr
     for command in ("install nodejs", "npm install --prefix", "pip install --no-deps"):
         assert command in error
+    # The advice must name the versions that the project itself pins.
     constraints = (ROOT / "constraints.txt").read_text().split()
     assert set(azure_tools.RUNTIME_PINS) <= set(constraints)
     assert f"AZURITE_VERSION := {azure_tools.AZURITE_VERSION}" in (ROOT / "Makefile").read_text()
@@ -156,6 +162,7 @@ def test_azure_option_names_missing_tools(tmp_path, monkeypatch):
 def test_emulated_bucket_never_reaches_a_real_cloud(monkeypatch, url):
     for name in ("STORAGE_EMULATOR_HOST", "AZURE_STORAGE_CONNECTION_STRING"):
         monkeypatch.delenv(name, raising=False)
+    # Remove the real stores, so that this test cannot contact a cloud even if the check is broken.
     for store in ("gcs.GcsStore", "azure.AzureStore"):
         monkeypatch.setattr(f"fedbucket.protocol.stores.{store}", None)
     with pytest.raises(StoreError, match=r"environment\.sh"):

@@ -1,4 +1,7 @@
-"""The recipe for a protocol step: a key, a record, and an entry in `STEPS`."""
+"""The recipe for a protocol step: a key, a record, and an entry in `STEPS`.
+
+A recipe is a procedure in the developer's guide. The test follows it in a temporary copy of the package.
+"""
 
 from pathlib import Path
 

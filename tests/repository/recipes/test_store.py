@@ -1,4 +1,7 @@
-"""The recipe for a store: its module, its row in the table of URL schemes, and the extra that installs its SDK."""
+"""The recipe for a store: its module, its row in the table of URL schemes, and the extra that installs its SDK.
+
+A recipe is a procedure in the developer's guide. The test follows it in a temporary copy of the package.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,7 @@
-"""`status` names whom a study waits for, since when and for how long, and an overdue parent."""
+"""`status` names whom a study waits for, since when and for how long, and an overdue parent.
+
+`parent_due` is the number of seconds for which the parent could have taken its next step, or None if it has no step.
+"""
 
 import pytest
 
@@ -65,6 +68,7 @@ def test_stopped_parent_is_overdue_and_no_client_is_blamed(unhandled):
     consortium.deliver_until(unhandled)
     assert "overdue" not in status_table(status(consortium, settings))
     consortium.clock.advance(DAY)
+    # Without fresh heartbeats the members would count as offline, and the study's start would wait for them.
     for client in settings.roster:
         relay.send_heartbeats(consortium.member(client))
     report = status(consortium, settings)

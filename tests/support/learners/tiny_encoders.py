@@ -37,6 +37,7 @@ def save_encoder(folder, reads, **settings):
         model = transformers.BertModel(config)
     default_settings = json.loads(model.config.to_json_string())
     (folder / "config.json").write_text(json.dumps(default_settings | settings))
+    # Save to a subfolder, because `save_pretrained` would overwrite the config.json above.
     model.save_pretrained(folder / "saved")
     (folder / "saved/model.safetensors").rename(folder / "model.safetensors")
     return folder

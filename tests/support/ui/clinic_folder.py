@@ -27,6 +27,7 @@ def clinic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def run_cli(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> RunCli:
     """A function that runs a command and returns its log and output on one line. By default, the command must fail."""
+    # Run the sites without a pool of worker processes, and keep the commands from adding a global log handler.
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
 

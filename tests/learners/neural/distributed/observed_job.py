@@ -69,6 +69,7 @@ def observe_sum(self, sample, slots, saves):
 
 
 def observe_span(self, slots, all_slots):
+    # `all_slots` is the number of slots in the whole sum. The draw shows whether ranks repeat random numbers.
     study = studies[-1] if studies else None
     record("span", study=study, share=len(slots) / all_slots, draw=torch.rand(4).tolist())
     return sum_span(self, slots, all_slots)

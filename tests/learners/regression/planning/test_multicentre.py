@@ -86,7 +86,8 @@ def fit(prepared, seed=0):
         splits[site] = Split(kind.mark_rows(training, site), held_out)
     for round_, planned in enumerate(learner.plan):
         parts = {
-            site: Total(learner.for_site(site).row_sum(round_, state, split), 0.0) for site, split in splits.items()
+            site: Total(learner.for_site(site).row_sum(round_, state, split), noise_sd=0.0)
+            for site, split in splits.items()
         }
         sd = learner.study.noise_at(planned.share)
         exact = sum(part.values for part in parts.values())
@@ -165,6 +166,7 @@ def test_explicit_choice_of_site_effects_survives_a_low_budget(choice):
 
 
 def test_a_private_survival_study_can_be_repeated_without_noise():
+    """An exact survival model is stratified by site, so the private study's site effects must be dropped."""
     private = prepare(simulate(100), **SURVIVAL, site_effects=True)
     assert plan_study(private, privacy={"mechanism": "none"}).settings.table.survival.site_effects == ()
 
@@ -255,6 +257,7 @@ def test_only_separation_in_the_main_input_drops_a_site():
     prepared = prepare(frame, **GLM | {"inputs": ["treated", "age", "rare"]}, private=False, per_site=True)
     by_site = read_data(fit(prepared), "by-site")
     assert by_site.problem["a"] == "separation"
+    # At site b, the coefficient of `rare` tends to −∞, which has the same effect as leaving out the rare rows.
     expected, _ = fit_reference("binomial", frame.query("site == 'b' and rare == 0"))
     assert by_site.estimate["b"] == pytest.approx(expected, rel=1e-3)
 
@@ -283,11 +286,11 @@ def test_the_report_of_an_exact_study_has_one_notice_of_no_privacy():
 @pytest.mark.parametrize(
     ("fields", "field"),
     [
-        (GLM | {"per_site": True}, "per_site"),
+        (GLM | {"per_site": True}, "per_site"),  # this option needs `private=False`
         ({"per_site": True, "private": False}, "main_input"),
         (GLM | {"horizon": 5}, "horizon"),
-        (SURVIVAL | {"horizon": 9000}, "horizon"),
-        (SURVIVAL | {"steps": 51}, "steps"),
+        (SURVIVAL | {"horizon": 9000}, "horizon"),  # the follow-up ends before day 2,000
+        (SURVIVAL | {"steps": 51}, "steps"),  # the limit is 50
     ],
 )
 def test_an_option_that_cannot_apply_is_named(fields, field):
@@ -308,6 +311,7 @@ def test_survival_result_has_ratio_medians_and_horizon():
     assert {365, 730} < set(grid)
     fewest_group_events = frame.groupby("treated").died.sum().min()
     events_per_interval = fewest_group_events / len(grid)
+    # The grid must leave each group ten events per interval, without being much coarser than that.
     assert 10 <= events_per_interval <= 22
     assert not read_notices(prepared, "event-times")
     treated = frame.query("treated == 1")
