@@ -48,7 +48,7 @@ def measure_curves(seed: int) -> dict[str, list[float]]:
     with tempfile.TemporaryDirectory() as folder:
         sites = write_partition(EXAMPLE, seed, Path(folder))
         mechanism = calibrate_mechanism(sites)
-        fedbucket_curve = [sites.accuracy_of(model) for model in sites.models(mechanism.settings)]
+        fedbucket_curve = [sites.accuracy_of(weight_file) for weight_file in sites.models(mechanism.settings)]
         torch.manual_seed(seed)  # seeds Opacus's samples and noise
         opacus_curve = [sites.accuracy(model) for model in train_federated(sites, mechanism)]
         pooled_curve = [sites.accuracy(model) for model in train_pooled(sites, mechanism)]

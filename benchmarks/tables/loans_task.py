@@ -30,4 +30,5 @@ def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]] | None:
 
 
 def _built_in() -> Any:
+    """Return the module of the built-in task "table". For a built-in name, `task_file` ignores the folder."""
     return load_task(task_file(Path(), "table"), TABLE).module

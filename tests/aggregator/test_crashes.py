@@ -1,4 +1,8 @@
-"""Crashes before and after every store call, in each handler and in a whole small run."""
+"""Crashes before and after every store call, in each handler and in a whole small run.
+
+`Crash(call, when, error)` raises `error` before or after one store call, given by its index or its text. `Crash()` only
+records the calls. A *release* is the copy of an update that a client stores before uploading it.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -53,7 +57,7 @@ def count_calls(act: Callable[[], object], federation: Federation) -> int:
 def test_a_crash_at_any_call_of_a_run_changes_nothing(
     when: str, settings: FederationSettings, error: type[BaseException], redelivered: bool
 ):
-    undisturbed = reference(SETTINGS, [PAIR, PAIR])
+    undisturbed = reference(SETTINGS, cohorts=[PAIR, PAIR])  # the expected model files without noise
     healthy = Federation(settings).start()
     calls = count_calls(healthy.run, healthy)
     assert calls > 100
@@ -100,7 +104,7 @@ def models_of_uploads(federation: Federation) -> list[bytes]:
             (layout.load(updates[str(keys.Answer("orchard", client, round_))]), EXAMPLES[client]) for client in PAIR
         ]
         model = mean(members, model)
-        final = "rounds" if round_ + 1 == rounds else None
+        final = "rounds" if round_ + 1 == rounds else None  # the last model records why the run ended
         files.append(model_file(federation.settings, round_ + 1, model, final))
     return files
 
@@ -199,6 +203,7 @@ def aggregate_with_a_tolerance() -> Scene:
 
 
 def aggregate_a_void_round() -> Scene:
+    """Birch withdraws (uploads None), which leaves the round without its quorum."""
     federation = Federation(SETTINGS).start()
     federation.overrides[("birch", 0)] = lambda: federation.upload("birch", 0, None)
     return Scene(federation, federation.deliver_until(keys.Receipt("orchard", 0, "alder")))
@@ -259,7 +264,7 @@ def test_handler_recovers_from_a_crash_at_any_call(prepare: Callable[[], Scene],
     before = undisturbed.outcome()
     calls = count_calls(undisturbed.act, undisturbed.federation)
     assert undisturbed.outcome() != before
-    undisturbed.retry()
+    undisturbed.retry()  # further sweeps can make progress, so both scenes must get them
     for error in (Unavailable, Killed):
         for call_index in range(calls):
             scene = prepare()
@@ -319,7 +324,7 @@ def test_crashed_client_releases_and_pays_once(when: str, error: type[BaseExcept
 def test_release_is_charged_before_it_is_stored():
     for when in ("before", "after"):
         scene = train(DP_SETTINGS)
-        plan = Crash("create ledger/data/000001.json", when, Killed)
+        plan = Crash("create ledger/data/000001.json", when, Killed)  # the charge; entry 0 opens the ledger
         inject_crashes(scene.federation, plan)
         with suppress_injected_failures():
             scene.act()

@@ -68,7 +68,10 @@ class Case:
 
 
 def round_to_dtype(dtype: str, values: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Round values to a dtype, after setting every fifth value to negative zero."""
+    """Round values to a dtype, after setting every fifth value to negative zero.
+
+    -0.0 equals 0.0 but has other bits, so it reveals differences that only a comparison of bytes can see.
+    """
     values[::5] = -0.0
     return layout.decode(dtype, layout.encode(dtype, values).tobytes()).astype(np.float64)
 
@@ -107,11 +110,11 @@ def cases(draw: st.DrawFn) -> Case:
 def rules(case: Case, model: WeightFile, files: list[WeightFile]) -> dict[str, Rule]:
     """Return each aggregation rule for these updates, by name."""
     weighted = mean_of(list(zip(files, case.weights, strict=True)))
-    adam = fedadam.optimizer(FedAdaptive(name="fedadam", learning_rate=0.1), model, None)
+    adam = fedadam.optimizer(FedAdaptive(name="fedadam", learning_rate=0.1), model, before=None)
     return {
         "mean": weighted,
         "median": median_of(files),
-        "trimmed mean": trimmed_mean_of(files, (len(files) - 1) // 2),
+        "trimmed mean": trimmed_mean_of(files, (len(files) - 1) // 2),  # trims as many values as possible
         "fedadam": Rule(weighted.combine, weighted.elements, adam.step),
     }
 
@@ -195,7 +198,7 @@ def apply_rules(case: Case, store: Store, random: Random, random_blocks: bool = 
             write_data(model, rule, data.extend, random.choice([1, 2, 3]), state.extend)
             outputs[name] = bytes(data), bytes(state)
         if len(files) >= 5:  # multi-Krum needs 2f + 3 updates to tolerate f = 1 Byzantine update
-            norms = [1.0] * len(files)
+            norms = [1.0] * len(files)  # placeholders: equal norms only set how finely the values are rounded
             workers = random.choice([1, 2])
             chosen = select_nearest(model, files, norms, byzantine=1, select=len(files) - 1, workers=workers)
             outputs["multi-krum"] = bytes(chosen), b""

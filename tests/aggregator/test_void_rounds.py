@@ -1,4 +1,8 @@
-"""A round without a quorum leaves the model unchanged, and three consecutive void rounds end the run."""
+"""A round without a quorum leaves the model unchanged, and three consecutive void rounds end the run.
+
+`reference(settings, cohorts)` returns the expected model files, given the clients that each round averages. An empty
+tuple stands for a void round.
+"""
 
 import numpy as np
 import pytest
@@ -47,6 +51,7 @@ def test_updates_below_the_quorum_are_not_averaged():
     assert federation.models == reference(federation.settings, [(), CLIENTS])
     assert federation.cohort(0).void
     assert federation.cohort(0).members == ()
+    # A ticket tells the client how the previous round ended. The first ticket has no previous round.
     assert [ticket.last for ticket in federation.tickets("alder")] == [None, "void"]
 
 
@@ -81,6 +86,7 @@ def test_successful_round_resets_the_void_count():
 
 
 def test_missing_previous_summary_is_an_error():
+    """Closing a void round needs the previous summary, which holds the count of consecutive void rounds."""
     federation = Federation(federation_settings()).start()
     federation.deliver_until(keys.Model("orchard", 1))
     lost_key = str(keys.Summary("orchard", 0))

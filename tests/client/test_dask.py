@@ -149,6 +149,7 @@ def test_a_named_scheduler_is_reached_with_tls(source, tmp_path):
     with Processes(tmp_path, options) as processes:
         processes.start_scheduler()
         processes.start_worker()
+        # These paths are relative to the client's folder, which is `tmp_path`.
         dask = {"scheduler": processes.address, "tls_ca_file": cert.name, "tls_cert": cert.name, "tls_key": key.name}
         assert sum_with(source, dask=dask) == sum_with(source)
         close_clusters()

@@ -83,16 +83,18 @@ def attack_table(model, attack, make_encoder):
         _, event_level = columns[table["target"]]["levels"]
         table["survival"] = table["survival"] | {"time": "age", "event": event_level}
     if model == "linear":
-        if "target" in attack:
+        if "target" in attack:  # these attacks need a target with classes
             return None
         table |= {"task": "regression", "columns": table["columns"] | {"y": NUMERIC_0_TO_100}}
     if model == "encoder":
-        if "note" in table["columns"]:
+        if "note" in table["columns"]:  # the encoder's text cannot also be a category
             return None
         table["encoder"] = make_encoder()
     if MODELS[model].uses_sums:
         return table | {"method": 2}
-    return None if "include" in attack else table
+    if "include" in attack:  # a private PyTorch model takes no inclusion criteria
+        return None
+    return table
 
 
 class Observation(NamedTuple):
@@ -133,7 +135,9 @@ def declare(folder, study):
     """Return the [file] section that `join` writes, and whether it declares at least 40 rows. None means a refusal."""
     invitation = Invitation(consortium="grove", id="1" * 64, parent="gs://p", table=study.table, privacy=study.privacy)
     try:
-        draft, examples = check_data(Draft(folder / "new.toml", 'id = "a"\ndata = "rows.csv"'), invitation, None)
+        draft, examples = check_data(
+            Draft(folder / "new.toml", 'id = "a"\ndata = "rows.csv"'), invitation, examples=None
+        )
     except SettingsError:
         return None
     return draft.settings.file, examples >= 40
@@ -227,6 +231,7 @@ def open_site(folder, study, task=None):
 
 @pytest.mark.parametrize(("malformed", "is_answered"), [(1, True), (19, True), (21, False)])
 def test_only_many_malformed_lines_stop_a_member(tmp_path, caplog, malformed, is_answered):
+    """A member stops if more than a quarter of its lines are malformed. Beside 60 good lines, that takes 21."""
     table = schema({"age": NUMERIC})
     verdict = judge(tmp_path, OTHERS + ["a stray line"] * malformed, table)
     site, assignment = open_site(tmp_path, table_settings(table=table))

@@ -81,9 +81,10 @@ def serialize_workers():
 
 
 def seed_randomness(name, folder):
+    """Seed torch, key generation, and the replacement for `os.urandom` that `sitecustomize` has installed."""
     os.environ[sitecustomize.STREAM] = name
     os.environ[sitecustomize.COUNTERS] = f"{folder}/draws-"
-    os.environ[sitecustomize.ANY_CALLER] = "1"
+    os.environ[sitecustomize.ANY_CALLER] = "1"  # a draw must not depend on the name of the calling module
     key_seeds = (f"{name}/{number}".encode() for number in itertools.count())
     keys = (sha256(key_seed).digest() for key_seed in key_seeds)
     X25519PrivateKey.generate = lambda: X25519PrivateKey.from_private_bytes(next(keys))
@@ -137,10 +138,11 @@ def record_scenario(name, source, recordings):
     process = _FORK.Process(target=run_scenario, args=(name, source, folder), name=name)
     process.start()
     process.join(_TIMEOUT_SECONDS)
-    process.kill()
+    process.kill()  # in case it has timed out
     if process.exitcode != 0:
         print(f"  {name} failed in {folder}", file=sys.stderr)
         return
+    # A move between file systems can be interrupted. The final rename makes only a complete recording visible.
     with tempfile.TemporaryDirectory(dir=recordings) as staging:
         Path(shutil.move(folder / "work", staging)).rename(recordings / name)
     shutil.rmtree(folder)
@@ -159,7 +161,7 @@ def main(source, recordings, names):
             torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports much more of torch
         gc.freeze()  # for speed: the fork's garbage collector skips the objects that it inherits
         with (_SCRATCH / f"{name}.lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            fcntl.flock(lock, fcntl.LOCK_EX)  # another recorder would use the same scratch folder
             record_scenario(name, source, recordings)
 
 

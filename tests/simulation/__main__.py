@@ -33,6 +33,7 @@ def main() -> int:
     print(
         f"{tally.store_calls} store calls, {tally.crashes} crashes, {len(tally.seeds_of_failures)} failures", flush=True
     )
+    # For each mutant's name, the seed of a schedule that detects it, or None if no schedule did.
     mutant_seeds = {} if options.no_mutants else campaign.find_detecting_seeds(seed, options.workers)
     _report(tally, mutant_seeds)
     if options.json:
@@ -63,7 +64,7 @@ def _replay(options: argparse.Namespace) -> int:
             stack.enter_context(campaign.find_mutant(options.mutant).applied())
         outcome = run(options.seed)
         print(format_trace(outcome))
-        if outcome.law:
+        if outcome.law:  # the invariant that was violated
             _print_shrunk(outcome)
     return 0 if outcome.law is None else 1
 
@@ -71,7 +72,7 @@ def _replay(options: argparse.Namespace) -> int:
 def _explore() -> int:
     with campaign.quiet_and_memoized():
         for race in small_worlds.races():
-            explored = small_worlds.explore(race)
+            explored = small_worlds.explore(race)  # raises if an invariant is violated
             print(f"{explored.states:6} states, {len(explored.ends):5} outcomes: {race.name}", flush=True)
     return 0
 

@@ -43,6 +43,7 @@ def test_a_replaced_task_does_not_run(tmp_path, code):
 def test_cached_bytecode_of_other_code_does_not_run(tmp_path, code):
     path = tmp_path / "task.py"
     path.write_text(code + WRITE_MARKER.format("unapproved"))
+    # An ordinary import would run this bytecode without comparing it with the source.
     py_compile.compile(str(path), invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH)
     approved = code + "from pathlib import Path\nPath(__file__ + '.ran').write_text('approved')\n"
     path.write_text(approved)

@@ -1,7 +1,8 @@
 """The calls and messages of `deploy/try-it.sh` and `deploy/try-it-azure.sh`, tested without a cloud account.
 
 stand-in.sh replaces the tools. In `Trial.run`, FAILS="TEXT" fails every call that contains TEXT, with the message SAYS.
-FAILS="TEXT:2" fails only the first two such calls.
+FAILS="TEXT:2" fails only the first two such calls. `trial.calls` lists the tool calls of the latest run only, with WORK
+in place of the path of the trial's folder, `trial.work`.
 """
 
 import shlex
@@ -79,7 +80,7 @@ def test_failed_trial_can_be_resumed(tmp_path: Path) -> None:
     assert process.returncode == 1
     assert "to resume:        deploy/try-it.sh my-project\n" in process.stderr
     assert "to remove it all: deploy/try-it.sh my-project destroy\n" in process.stderr
-    suffix = (trial.work / "suffix").read_text()
+    suffix = (trial.work / "suffix").read_text()  # the random part of the cloud resources' names
     assert trial.run().returncode == 0
     assert (trial.work / "suffix").read_text() == suffix
     assert "python3 -m venv" not in "\n".join(trial.calls), "the first run has already installed fedbucket"
@@ -91,6 +92,7 @@ def test_failed_trial_can_be_resumed(tmp_path: Path) -> None:
         ("try-it.sh", {"FAILS": "auth application-default"}, "Type: gcloud auth login --update-adc"),
         ("try-it.sh", {"FAILS": "projects describe"}, "Cannot find the project my-project."),
         ("try-it.sh", {"BILLING": "False"}, "Type: gcloud billing projects link my-project --billing-account ACCOUNT"),
+        # The script needs 2.87. Version 2.9 is older, although it sorts later as text.
         ("try-it-azure.sh", {"AZ_VERSION": "2.86.0"}, "Type: az upgrade"),
         ("try-it-azure.sh", {"AZ_VERSION": "2.9.1"}, "Type: az upgrade"),
         ("try-it-azure.sh", {"FAILS": "get-access-token"}, "Type: az login"),

@@ -113,6 +113,7 @@ def function(tmp_path, encoders, bucket):
 
 @pytest.mark.parametrize("kind", ["secret", "divided", "persons"])
 def test_cold_instances_resume_and_download_each_image_once(function, downloads, kind):
+    """`kind` selects how images are held out: by the default rule "secret", by the rule "divided", or by patient."""
     if kind == "persons":
         rows = []
         for number, path in enumerate(function.paths):
@@ -128,7 +129,7 @@ def test_cold_instances_resume_and_download_each_image_once(function, downloads,
             function.answer(seconds=25)
         assert len(downloads) == download_count
     resumed = function.answer(seconds=25)
-    np.testing.assert_array_equal(function.answer(seconds=1), resumed)
+    np.testing.assert_array_equal(function.answer(seconds=1), resumed)  # the private state now has every embedding
     image_keys = [function.prefix + path for path in function.paths]
     assert sorted(downloads) == sorted(image_keys)
     # No image's content remains in a local cache.
@@ -200,7 +201,7 @@ def test_failed_download_loses_no_work(function, downloads, monkeypatch, error):
     else:
         assert answered is None
     np.testing.assert_array_equal(function.answer(), expected)
-    assert len(downloads) == 60
+    assert len(downloads) == 60  # each image once, over both calls
 
 
 def test_data_check_sees_the_same_objects_as_the_rounds(function):
@@ -234,6 +235,7 @@ def test_member_is_ready_only_after_loading_the_encoder(tmp_path, caplog):
     write_images(tmp_path / "north/images", 20)
     parties.run("parent", f"new skin --images --encoder {encoder} --from ../north/images")
     parties.parent("invite skin/federation.toml --name cardio")
+    # North expects the encoder in its folder "copy", which does not exist until the rename below.
     parties.run("north", f"join {parties.invitation} --id north --data images --budget 10 --encoder copy")
     parties.parent(f"admit {parties.card('north')}")
     parties.parent("start skin/federation.toml --purpose why")

@@ -79,14 +79,17 @@ def test_new_and_check_warn_and_the_study_keeps_the_prompt(tmp_path):
         ("sentence_bert_config.json", {"max_seq_length": 12}, 12, None),
         ("sentence_bert_config.json", {"max_seq_length": 512}, 34, None),
         ("tokenizer_config.json", {"model_max_length": 16}, 16, None),
-        ("tokenizer_config.json", {"model_max_length": 1e30}, 32, None),
+        ("tokenizer_config.json", {"model_max_length": 1e30}, 32, None),  # how transformers writes "no limit"
         ("config_sentence_transformers.json", {"prompts": {"query": "a ", "passage": "fine "}}, 32, "a "),
         ("config_sentence_transformers.json", {"prompts": {"query": "a ", "document": ""}}, 32, None),
         ("config_sentence_transformers.json", {"prompts": {"query": "a ", "Classification": "fine "}}, 32, "fine "),
     ],
 )
 def test_new_study_takes_the_encoders_limit_and_prompt(tmp_path, file, content, size, prefix):
-    """The tiny encoder has 34 positions. Two are left unused, unless sentence_bert_config.json states a length."""
+    """The tiny encoder has 34 positions. Two are left unused, unless sentence_bert_config.json states a length.
+
+    A prompt for classification is preferred. The prompt for queries is used only if documents or passages have one too.
+    """
     folder = save_encoder(tmp_path / "encoder", "text")
     (folder / file).write_text(json.dumps(content))
     encoder = pin_encoder(str(folder), "text", "note")

@@ -87,7 +87,7 @@ def test_scaled_ratios_match_statsmodels_main_input_first(rows):
     assert [(row.label, row.cells[:1]) for row in result.exhibits[0].rows] == [
         ("Age, per 10 years", (format_ratio(reference, "age", step=10),)),
         ("dose, per doubling", (format_ratio(reference, "np.log(dose)", step=np.log(2)),)),
-        ("ward", ()),
+        ("ward", ()),  # a heading, without cells
         ("north", ("1 (reference)",)),
         ("east", (format_ratio(reference, ward.format("east")),)),
         ("south", (format_ratio(reference, ward.format("south")),)),
@@ -147,7 +147,7 @@ def test_an_exact_table_equals_pandas_and_marks_small_counts(rows):
     is_south = rows.ward == "south"
     percent_south = 100 * is_south.mean()
     assert f"south {is_south.sum()} ({percent_south:.0f})" in lines
-    assert "Missing, n (%) 3† (<1)" in lines
+    assert "Missing, n (%) 3† (<1)" in lines  # rows 0 to 2; the dagger marks a count that is unsafe to publish
     warning_lines = [line for line in lines if line.startswith("warning:")]
     assert any("unsafe to publish" in line for line in warning_lines)
     assert run("export", "study", "--to", "docx").exit_code == 0, "the study's name finds its only table"
@@ -227,6 +227,7 @@ def test_small_quartiles_of_a_skewed_column_keep_their_digits(rows):
     rows["dose"] += np.linspace(0, 1e-4, 900)
     write_sites(rows)
     run("new", "study", "--target", "ill", "--no-privacy", "--from", "a.csv", "b.csv")
+    # The median and the quartiles.
     assert "0.020 (0.010 to 0.040)" in plain(run("statistics", "study/federation.toml").stdout)
 
 

@@ -11,6 +11,9 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import AzureInGoogle, GoogleInAzure
 from fedbucket.protocol.stores import open_store
 
+# With an emulator's address, the SDK needs no credentials. Nothing listens at this one.
+UNUSED_ADDRESS = "http://127.0.0.1:9"
+
 
 def test_a_file_url_may_name_this_host(tmp_path: Path) -> None:
     assert open_store(f"file://localhost{tmp_path}").url == open_store(f"file://{tmp_path}").url == tmp_path.as_uri()
@@ -66,7 +69,7 @@ def test_a_bucket_in_memory_is_the_same_for_the_same_url() -> None:
     ],
 )
 def test_invalid_url_is_refused(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("STORAGE_EMULATOR_HOST", "http://127.0.0.1:9")
+    monkeypatch.setenv("STORAGE_EMULATOR_HOST", UNUSED_ADDRESS)
     with pytest.raises(SettingsError) as caught:
         open_store(url)
     assert repr(url) in str(caught.value)
@@ -75,7 +78,7 @@ def test_invalid_url_is_refused(url: str, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_url_may_include_a_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("STORAGE_EMULATOR_HOST", "http://127.0.0.1:9")
+    monkeypatch.setenv("STORAGE_EMULATOR_HOST", UNUSED_ADDRESS)
     assert open_store("gs://bucket").url == open_store("gs://bucket/").url == "gs://bucket"
     assert open_store("gs://bucket/a/b/").url == "gs://bucket/a/b"
 
@@ -101,7 +104,7 @@ def test_an_identity_needs_the_sdk_of_its_own_cloud_too(monkeypatch: pytest.Monk
         ("azure_in_google", "azure.identity", "gs://b", "azure"),
     ):
         monkeypatch.delitem(sys.modules, f"fedbucket.protocol.stores.{module}", raising=False)
-        monkeypatch.delattr(stores, module, raising=False)
+        monkeypatch.delattr(stores, module, raising=False)  # the package also keeps an imported module as an attribute
         with monkeypatch.context() as patch:
             patch.setitem(sys.modules, package, None)
             with pytest.raises(SettingsError, match=rf"fedbucket\[{extra}\]"):

@@ -36,6 +36,7 @@ def printed_summary(grove, study):
             "aggregation fails, ε rises to",
         ),
         ("code", {"terms": {"task_sha256": sha256(b"")}, "table": None, "model": WEIGHTS}, "warning: Custom code"),
+        # The coordinator's own long texts must not displace a warning.
         ("long", {"terms": {"purpose": "Why? " * 400, "coordinator": "We " * 60}}, "warning: The member list is new"),
     ],
 )
@@ -49,6 +50,7 @@ def test_a_usual_study_has_no_warning(grove):
     summary = summarize_study(grove.start("usual", secure_aggregation={}))
     assert summary.danger is None
     assert summary.warnings == ()
+    # Two honest sites share the noise for ε = 4. One site's part alone gives ε = 6.
     assert "ε = 6.0 if secure aggregation fails" in str(summary.facts["Costs"])
 
 

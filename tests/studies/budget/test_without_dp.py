@@ -1,6 +1,7 @@
 """A study without differential privacy warns of its disclosures, and is afterwards named beside every total of ε.
 
-A client remembers each such study with a record (`keys.WithoutDp`) in its private state.
+A client remembers each such study with a record (`keys.WithoutDp`) in its private state. `list_without_dp` reads
+these records and the stored updates (releases). `list_studies_without_dp` also reads the member's approvals.
 """
 
 import shutil
@@ -21,7 +22,7 @@ from tests.support.studies.consortium import Consortium
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text
 
 NO_PRIVACY = {"mechanism": "none"}
-CHOSEN_MODELS = {
+SECTIONS_BY_MODEL = {
     "additive": {},
     "glm": {"glm": {"family": "binomial"}},
     "survival": {"survival": {"time": "days", "event": "1", "grid": [1.0, 2.0]}},
@@ -29,12 +30,12 @@ CHOSEN_MODELS = {
 }
 
 
-@pytest.mark.parametrize("model", CHOSEN_MODELS)
+@pytest.mark.parametrize("model", SECTIONS_BY_MODEL)
 @pytest.mark.parametrize(
     ("privacy", "expects_warning"), [(NO_PRIVACY, True), (PRIVACY, False)], ids=["exact", "private"]
 )
 def test_exact_model_studies_warn_of_reconstruction(model, privacy, expects_warning):
-    table = schema({"age": NUMERIC, "days": NUMERIC}, model=model, method=2, **CHOSEN_MODELS[model])
+    table = schema({"age": NUMERIC, "days": NUMERIC}, model=model, method=2, **SECTIONS_BY_MODEL[model])
     study = table_settings(table=table, privacy=privacy, rounds=1 if model == "validation" else 8)
     description = kind_of(study).describe()
     is_warned = any("reconstruct single rows" in warning for warning in description.warnings)

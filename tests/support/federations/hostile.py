@@ -173,5 +173,5 @@ def _corrupt_header(draw: st.DrawFn, header: dict[str, Any]) -> None:
             header[draw(st.sampled_from(("", "n" * 70_000, "../x", "\0", *PATHS)))] = header.pop(name)
         case "missing":
             del header[name]
-        case _:  # "twin": the same entry under a second name
+        case _:  # "twin", or a tensor's fault drawn for the metadata: copy the entry under a second name
             header[draw(st.text(max_size=3))] = header[name]

@@ -27,7 +27,7 @@ def make_misspecified(kind, count=5000, spread=0.8, **more):
     linear_predictor = 0.7 * np.log(marker) + 0.4 * treated - 1
     values = {"marker": marker, "treated": treated}
     inputs = {"marker": NUMERIC, "treated": FLAG}
-    section = {"version": 2} | more
+    section = {"version": 2} | more  # version 1 of the private fit is biased for a misspecified model
     if kind == "survival":
         event_time = random.weibull(1.3, count) * 4 / np.exp(linear_predictor)
         censoring_time = random.uniform(1, 5, count)
@@ -36,7 +36,7 @@ def make_misspecified(kind, count=5000, spread=0.8, **more):
         section |= {"time": "years", "event": "1", "grid": [1, 2, 3, 4, 5]}
         return table_of(inputs | {"years": NUMERIC}, model=kind, survival=section), Columns(values, np.ones(count))
 
-    classes = 2 if kind == "binomial" else 0
+    classes = 2 if kind == "binomial" else 0  # 0 means a numeric target
     table = table_of(inputs, classes, model="glm", glm=section | {"family": kind})
     if kind == "binomial":
         values["y"] = (linear_predictor + random.logistic(size=count) > 0).astype(int)

@@ -56,7 +56,7 @@ def test_a_duration_is_read_in_days_whatever_its_stored_unit(draft, tmp_path, un
     # A site may have declared a factor to convert the stored unit. That factor must not apply to the days.
     converted = Source.of(tmp_path / "a.parquet", FileFormat(columns={"stay": {"factor": 1e-9}}))
     assert read_split(converted, settings.table).training.values["stay"].tolist() == DAYS.tolist()
-    assert 400 < settings.table.survival.grid[-1] < 800
+    assert 400 < settings.table.survival.grid[-1] < 800  # the time grid is in days too: the longest stay is 600
     assert required_version(settings) == "0.4.0"  # the first release that reads durations in days
 
 
@@ -90,7 +90,7 @@ def test_declared_levels_keep_their_order_without_rare_ones(draft):
     )
     columns = trial.settings.table.columns
     assert columns["dose"].levels == ("low", "medium", "high")
-    assert columns["dose"].reference is None
+    assert columns["dose"].reference is None  # the first level is the default reference
     assert columns["ward"].levels == ("0", "1", "2", "3")
     assert columns["seen"].kind == "date"
 
@@ -105,6 +105,7 @@ def test_value_labels_follow_their_codes(tmp_path):
 
 
 def test_level_orders_are_merged_unless_they_conflict():
+    # The declared orders put b before a and, ignoring case, c before b. The empty level comes last.
     assert arrange_levels(["", "a", "b", "c"], [["b", "a"], ["C", "B"]]) == ["c", "b", "a", ""]
     assert arrange_levels(["a", "b"], [["b", "a"], ["a", "b"]]) is None
 
@@ -151,7 +152,7 @@ def test_an_impossible_event_is_refused(draft, target, message):
         ({"I": 100, "II": 300, "III": 200}, "I"),
         ({"I": 20, "II": 380, "III": 200}, "II"),  # the first stage is too rare
         ({"40-59": 300, "60+": 200, "<40": 100}, "<40"),
-        ({"no": 30, "yes": 570}, "no"),
+        ({"no": 30, "yes": 570}, "no"),  # of two levels, the natural one is kept even if it is rare
     ],
 )
 def test_the_reference_is_natural_or_common(draft, sizes, reference):

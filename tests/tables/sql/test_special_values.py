@@ -58,6 +58,7 @@ def test_error_names_the_column_of_an_out_of_range_date(extract, any_database):
 
 @both_drivers
 def test_both_drivers_of_postgresql_give_the_same_unusual_values(extract, any_database):
+    # Each SQL literal, with its extracted value. An interval becomes a number of days.
     expected = {"TIME '24:00'": "24:00:00", "INTERVAL '24 hours'": "1", "B'1'": "1", "B'0101'": "0101"}
     expected |= {"DATE '9999-12-31'": date.max, "'NaN'::float8": None, "'Infinity'::numeric": "inf"}
     columns = ", ".join(f"{literal} AS c{index}" for index, literal in enumerate(expected))
@@ -75,6 +76,7 @@ def test_bits_are_numbers_and_zero_dates_are_missing(extract, mariadb):
         "INSERT INTO t VALUES (1, 272, '1980-00-00', '0000-00-00', '2024-03-04', '0000-00-00', x'10')"
     )
     done = extract(mariadb.url, "SELECT * FROM t")
+    # The zero date in the TEXT column stays as it is, and the BLOB is written in hexadecimal.
     assert first_row() == ["1", "272", None, None, "2024-03-04", "0000-00-00", "10"]
     quoted_columns = []
     for warning in list_value_warnings(done):
@@ -87,6 +89,7 @@ def test_bits_are_numbers_and_zero_dates_are_missing(extract, mariadb):
 @pytest.mark.parametrize(("width", "value"), [(1, 1), (8, 49), (12, 272)])
 @pytest.mark.sampled
 def test_an_expression_of_bits_is_the_same_number(extract, mariadb, expression, width, value):
+    """MariaDB may send these values as digits. Those cannot be mistaken for binary, which would exceed the width."""
     mariadb.execute(f"CREATE TABLE t (b BIT({width})); INSERT INTO t VALUES ({value})")
     extract(mariadb.url, f"SELECT {expression} AS x FROM t")
     assert cells() == [str(value)]
@@ -132,6 +135,7 @@ def test_server_warnings_are_shown_once_and_overflow_is_noted(extract, mariadb, 
 @pytest.mark.parametrize("any_database", ["duckdb"], indirect=True)
 def test_duckdbs_values_do_not_depend_on_the_hosts_time_zone(any_database, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    # In Kiritimati (UTC+14), this instant already falls on 5 March.
     instant = "TIMESTAMPTZ '2024-03-04 13:30:00+00'"
     Path("cohort.sql").write_text(f"SELECT {instant}, {instant}::date, '101'::bit, 0.1::float, [1, 2]::int[2]")
     host = {"TZ": "Pacific/Kiritimati", "FEDBUCKET_DATABASE_URL": any_database.url}  # DuckDB reads TZ once per process

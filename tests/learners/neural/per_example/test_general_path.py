@@ -1,6 +1,8 @@
 """The general path, which computes one example at a time, and the choice between it and the vectorised path.
 
 An example must change the sum only by its own clipped gradient, even if the model keeps state between calls.
+
+A *slot* is a position in the batch. `slots` holds each slot's row number, or PADDING_SLOT if the slot is empty.
 """
 
 import random
@@ -103,7 +105,7 @@ def output_as_loss(output, _):
 def sum_gradients(model, slots, rows=ROWS, checkpoints=NO_CHECKPOINTS, own_model=None, seed=0):
     torch.manual_seed(seed)
     gradients = LazyClippedGradients(model, output_as_loss, 1.0, own_model)
-    return gradients(LazyRows(len(rows), rows.__getitem__, 16), slots, checkpoints).tensors["weight"]
+    return gradients(LazyRows(len(rows), rows.__getitem__, block=16), slots, checkpoints).tensors["weight"]
 
 
 def sum_neighbours(make, rows=ROWS):
@@ -152,6 +154,7 @@ def test_every_example_gets_fresh_random_numbers():
 
 @pytest.mark.parametrize(("case", "expected"), [("attribute", 0), ("base.data", 1)])
 def test_a_frozen_base_is_loaded_again_only_after_a_write(case, expected):
+    """All four examples misbehave. The base is loaded at most once, because the loaded values are then kept."""
     model = Stateful(REMEMBERS[case])
     loads = []
 
@@ -183,7 +186,7 @@ def test_a_sum_resumes_to_the_same_bytes():
     checkpoints = PausesOnce()
     with pytest.raises(TrainingPaused):
         sum_gradients(model, np.arange(40), checkpoints=checkpoints)
-    assert checkpoints.saved.place["slots"] == 16
+    assert checkpoints.saved.place["slots"] == 16  # one block of `sum_gradients` is done
     # The checkpoint must override the different slots and seed of the resumed call.
     assert sum_gradients(model, np.arange(40)[::-1], checkpoints=checkpoints, seed=9) == sum_gradients(
         model, np.arange(40)
@@ -280,6 +283,7 @@ def test_a_series_of_typical_length_is_vectorised_and_a_bag_is_not(pool, expecte
     general = GeneralPath(nn.Linear(3, 2), pooled_loss)
     row = torch.zeros(1, 64, 3), torch.zeros(1).long()
     assert PathChooser(general, OwnModel(), is_typical_length).is_vectorised(row) == expected
+    # Without a rule for typical lengths, even a bag is vectorised.
     assert PathChooser(general, OwnModel()).is_vectorised(row)
 
 

@@ -57,6 +57,7 @@ def step(model: dict[str, NDArray[np.float32]], inputs: NDArray[np.float32], tar
 
 
 def flat(model: dict[str, NDArray[np.float32]]) -> NDArray[np.float64]:
+    """Return the weights in the order of `step`: each class's two weights, and then its bias."""
     return np.column_stack([model["weight"], model["bias"]]).astype(np.float64).ravel()
 
 
@@ -111,7 +112,7 @@ def score(federation: PrivateFederation) -> float:
         assert np.linalg.norm(canary) == pytest.approx(RATE * CLIP / ROWS)
         # The midpoint between the expected uploads with and without the canary.
         midpoint = flat(model) + step(model, *others) + canary / 2
-        uploaded_weights = federation.update("alder", round_)[0]
+        uploaded_weights, _ = federation.update("alder", round_)
         total += float((flat(uploaded_weights) - midpoint) @ canary)
     assert federation.statement("alder", ROUNDS - 1)["epsilon_federation"] == pytest.approx(EPSILON, rel=1e-6)
     return total

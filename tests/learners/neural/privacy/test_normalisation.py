@@ -1,4 +1,7 @@
-"""Batch and spectral normalisation under privacy: the model that is loaded is the model that was trained."""
+"""Batch and spectral normalisation under privacy: the model that is loaded is the model that was trained.
+
+`study` takes the kind of privacy: DP per "example" or per "client", "dp-sgd", or "none".
+"""
 
 import numpy as np
 import pytest
@@ -38,6 +41,7 @@ def untrained():
 
 
 def pretrained():
+    """Return a layer that counts as pretrained, because its statistics differ from their initial values."""
     layer = untrained()
     layer.running_var.fill_(0.5)
     return layer
@@ -61,6 +65,7 @@ def treatments(model):
         (untrained, "stored", {"stored": 1}),
         (pretrained, "group", {"group": 1}),
         (lambda: nn.Sequential(untrained(), pretrained()), "auto", {"group": 1, "stored": 1}),
+        # A frozen layer keeps its stored statistics, whatever the choice.
         (lambda: untrained().requires_grad_(requires_grad=False), "group", {"stored": 1}),
         (lambda: nn.BatchNorm1d(8, affine=False, track_running_stats=False), "auto", {"group": 1}),
     ],
@@ -93,7 +98,8 @@ def test_a_converted_model_stays_converted_as_initial_weights(privacy):
 def test_batch_norm_is_kept_without_privacy_and_in_baselines():
     task = task_with(untrained)
     assert "1.running_mean" in layout.load(initial_model(task, study("none")))
-    baseline = train_to_convergence(task, [TensorDataset(X, Y)], ADAM, 0, "cpu", TimeLimit(0, lambda: 0))
+    stop_after_one_step = TimeLimit(seconds=0, clock=lambda: 0)
+    baseline = train_to_convergence(task, [TensorDataset(X, Y)], ADAM, 0, "cpu", stop_after_one_step)
     assert baseline[1].running_mean.any()
 
 
@@ -147,7 +153,7 @@ class NormAndActivation(nn.BatchNorm2d):
 @pytest.mark.parametrize(
     ("layer", "expected"),
     [
-        (NormAndActivation(8), lambda x: functional.group_norm(x, 2).relu()),
+        (NormAndActivation(8), lambda x: functional.group_norm(x, num_groups=2).relu()),  # four channels per group
         (nn.InstanceNorm2d(8, track_running_stats=True), functional.instance_norm),
     ],
 )
@@ -175,7 +181,7 @@ def test_spectral_vectors_are_recomputed_on_loading(norm):
         name: -array.T if array.shape == (8, 8) else array
         for name, array in arrays_of(task.model(0).state_dict()).items()
     }
-    module = task.model(1)
+    module = task.model(seed=1)
     load_into(module, layout.dump(stale, {}))
     module.eval()
     assert measure_spectral_norm(module[1]) == pytest.approx(1, abs=1e-3)
