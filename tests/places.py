@@ -21,7 +21,8 @@ from typing import Any
 
 # Set before torch is imported: with more threads than cores, active waiting wastes the CPU.
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
-from tests.support.neural.position_search import CONTROL, RowEffect, collect_comparisons, search
+from tests.support.neural.position_search import CONTROL as MIN_CONTROL_MOVEMENT
+from tests.support.neural.position_search import RowEffect, collect_comparisons, search
 
 MAX_MOVEMENT = 1.001  # the most that one row may move the gradient sum, in clip norms, with a margin for rounding
 MAX_COUNT_CHANGE = 1  # the most that one row may change the number of correct predictions
@@ -59,7 +60,7 @@ def summarise(comparisons: Iterable[RowEffect]) -> dict[str, Any]:
 def has_passed(summary: dict[str, Any]) -> bool:
     """Return whether every row stayed within the bound, while the positive control exceeded it."""
     is_within_bound = summary["worst_movement"] <= MAX_MOVEMENT and summary["worst_count"] <= MAX_COUNT_CHANGE
-    return bool(is_within_bound and summary["control_movement"] > CONTROL)
+    return bool(is_within_bound and summary["control_movement"] > MIN_CONTROL_MOVEMENT)
 
 
 def _worst(cases: list[RowEffect]) -> dict[str, float]:

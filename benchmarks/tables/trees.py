@@ -49,7 +49,7 @@ def write_sites(folder: Path, rows: int) -> list[Path]:
 
 def measure(files: list[Path]) -> tuple[float, float, float]:
     """Return the CPU seconds of all clients' sums, of reading their files in every round, and of scikit-learn."""
-    table = propose(files, target="target", model="trees", person="").table
+    table = propose(files, target="target", model="trees", person="").table  # "" means that no column names a person
     start = time.process_time()
     splits = [read_split(file, table) for file in files]
     read_seconds = time.process_time() - start

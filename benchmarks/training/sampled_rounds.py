@@ -59,6 +59,7 @@ def measure(folder: Path, sites: dict[str, Rows], test: Rows, share: float, seed
     model = fashion_task.model()
     counts = {site: len(labels) for site, (_, labels) in sites.items()}
     file = fedbucket.new_from_model(folder / "study", model, counts, sampling_probability=share)
+    # `time_limit` is how long to wait for another call that aggregates the same round. There is no such call here.
     parent = parent_rounds.Parent(open_store((folder / "bucket").as_uri()), open_store, time_limit=0)
     connections = start_study(file, parent.store.url)
     seconds = 0.0
@@ -69,7 +70,8 @@ def measure(folder: Path, sites: dict[str, Rows], test: Rows, share: float, seed
                 round_ = next(connection.rounds(timeout=0))
                 round_.train(model, sites[connection.id])
         seconds += time.process_time() - start
-        parent_rounds.sweep(parent, uuid.uuid4().hex)
+        event_id = uuid.uuid4().hex
+        parent_rounds.sweep(parent, event_id)
     connections[0].final_model().load_into(model)
     images, labels = test
     is_correct = model(images).argmax(dim=1) == labels

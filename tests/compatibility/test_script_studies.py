@@ -26,17 +26,17 @@ def test_own_loop_resumes_and_verifies(tmp_path, monkeypatch):
         archive.extractall()
     for path in Path().rglob("*"):
         path.chmod(0o700 if path.is_dir() else 0o600)
-    relocate_clients(old=HERE, new=Path.cwd().as_uri())
+    relocate_clients(old=HERE, new=Path.cwd().as_uri())  # HERE is the archive's placeholder for the working directory
     stored = {path: path.read_bytes() for path in Path("parent").rglob("*.*")}
 
     run_command("start", "study/federation.toml", "--parent", parent_url())
     assert "round 2/2: uploaded" in run_command("client", "submit", CLIENT_FILES[0], "fetched.npz")
-    poll_clients()
-    poll_clients()
+    poll_clients()  # the other sites submit
+    poll_clients()  # the sites unmask the sum
 
     assert "2 rounds, 0 bad" in run_command("verify", parent_url())
     ledger = json.loads(run_command("privacy", "ledger", CLIENT_FILES[0], "--json"))
-    assert ledger["epsilon_spent"] == pytest.approx(8)
+    assert ledger["epsilon_spent"] == pytest.approx(8)  # the study's whole ε
     assert {path: path.read_bytes() for path in stored} == stored
 
 

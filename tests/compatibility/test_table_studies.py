@@ -32,7 +32,7 @@ def unpack(commit, name, tmp_path, monkeypatch):
             content.extractall()
         for path in [*Path().glob("*/private"), *Path().glob("*/private/**/*")]:
             path.chmod(0o700 if path.is_dir() else 0o600)
-        relocate_members(HERE, Path.cwd().as_uri())
+        relocate_members(HERE, Path.cwd().as_uri())  # HERE is the archive's placeholder for the working directory
         return json.loads(Path("printed.json").read_text())
 
     return unpack
@@ -85,7 +85,7 @@ def without_corrected_intervals(results):
 
     def select(part):
         metrics = {name: {"value": entry["value"]} for name, entry in part["metrics"].items()}
-        is_private = bool(part["rows"]["error"])
+        is_private = bool(part["rows"]["error"])  # only a noisy count has a margin of error
         if is_private:  # a small number of events is now estimated from different noisy counts
             metrics.pop("observed_over_expected", None)
         return {"rows": part["rows"], "metrics": metrics}
@@ -153,6 +153,7 @@ def test_unfinished_study_resumes_to_the_same_result(commit, name, unpack):
     assert earlier["status"]["finished"] is None
     assert_same_state(read_state(name), earlier)
     finish(name)
+    # A client may delete its checkpoints when the study ends.
     lasting = {path: content for path, content in before.items() if "/checkpoints/" not in str(path)}
     assert lasting.items() <= stored_objects().items()
 
@@ -162,7 +163,7 @@ def test_unfinished_study_resumes_to_the_same_result(commit, name, unpack):
     results = read_results(name)
     assert_same_state(state, finished)
     assert results.keys() == finished["results"].keys()
-    if name.endswith("-exact"):
+    if name.endswith("-exact"):  # a study without DP, whose results do not depend on newly drawn noise
         assert_contains(results, without_corrected_intervals(finished["results"]))
     else:
         charged_rounds = [charge["round"] for charge in state["ledger"]["charges"]]

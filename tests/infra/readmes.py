@@ -28,6 +28,7 @@ def render_readme(module: Path, text: str) -> str:
 def _replace_between_markers(text: str, marker: str, content: str) -> str:
     opening = f"<!-- {marker} -->\n"
     closing = f"<!-- /{marker} -->"
+    # With a function as the replacement, `re.sub` does not interpret backslashes in the content.
     return re.sub(f"{opening}.*?{closing}", lambda _: f"{opening}{content}\n{closing}", text, flags=re.DOTALL)
 
 

@@ -27,7 +27,7 @@ def identity(cloud, name):
 
 def trust(cloud, partner_card):
     """Return the federated identity by which a partner reaches `cloud`, or None if it is in that cloud already."""
-    if partner_card[cloud]:
+    if partner_card[cloud]:  # a card has an identity only for its owner's cloud
         return None
     if cloud == "gcp":
         return {"tenant": None, "client": None, "provider": PROVIDER}
@@ -35,6 +35,7 @@ def trust(cloud, partner_card):
 
 
 def parent_outputs(cloud, name, bucket, client_cards):
+    """Return the parent's general "card", and in "cards" a copy for each client that adds that client's access."""
     card = identity(cloud, name) | {"bucket": bucket, "access": None}
     replies = {}
     for client, client_card in client_cards.items():

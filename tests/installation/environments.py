@@ -37,11 +37,13 @@ class Installed:
             copy_function=os.link,
             dirs_exist_ok=True,
         )
+        # The linked libraries include pip, but its launcher in bin/ was not copied.
         pip = environment / "bin/pip"
         pip.write_text('#!/bin/sh\nexec "$(dirname "$0")/python" -m pip "$@"\n')
         pip.chmod(0o755)
 
     def _run(self, command: list[object], fails: bool, variables: dict[str, str]) -> str:
+        # A variable such as PYTHONPATH could make the command import the checkout instead of the installed package.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
         process = subprocess.run(
             list(map(str, command)),

@@ -13,7 +13,7 @@ def test_row_product_is_independent_of_other_rows():
     matrix = random.normal(0, 1e12, (9, 31))
     columns = random.normal(size=(31, 2051))
     product = _multiply(matrix, columns)
-    np.testing.assert_allclose(product, matrix @ columns, atol=1)
+    np.testing.assert_allclose(product, matrix @ columns, atol=1)  # the entries are of the order of 1e12
     for dropped in (1, 2, 3, 7, 1024, 2050, 2051):
         remaining = columns[:, dropped:]
         np.testing.assert_array_equal(_multiply(matrix, remaining), product[:, dropped:])

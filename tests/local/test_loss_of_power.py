@@ -1,4 +1,8 @@
-"""A local run does not sync to disk. Files that a power loss truncates are recomputed, with the same bytes."""
+"""A local run does not sync to disk. Files that a power loss truncates are recomputed, with the same bytes.
+
+On resuming, a run removes its first truncated file and all newer ones. It checks only if all files are older than the
+machine's last boot, because otherwise there has been no power loss since its last write.
+"""
 
 import os
 import time
@@ -22,7 +26,7 @@ def simulate_power_loss(run: Path, cut: Path, how: str) -> None:
     """Truncate the file `cut`, and backdate all files to before the machine's last boot."""
     original_status = cut.stat()
     TRUNCATIONS[how](cut)
-    os.utime(cut, (original_status.st_atime, original_status.st_mtime))
+    os.utime(cut, (original_status.st_atime, original_status.st_mtime))  # keep the files' order by age
     backdate_seconds = time.monotonic() + 3600  # the machine's uptime, and one more hour
     for file in (path for path in run.rglob("*") if path.is_file()):
         status = file.stat()
@@ -66,7 +70,7 @@ def test_foreign_file_in_a_bucket_costs_no_round(tmp_path: Path, monkeypatch: py
     fedbucket.run("clinic", functions, changes=CHANGES, out="runs/clinic", baselines=False, quiet=True)
     foreign_file = BUCKET.parent / "notes.json"
     foreign_file.touch()
-    os.utime(foreign_file, (0, 0))
+    os.utime(foreign_file, (0, 0))  # the oldest file: if it counted as truncated, all others would be removed
     simulate_power_loss(Path("runs"), foreign_file, "empty")
     # A file that was removed and recomputed would normally get another inode number.
     before = {file: file.stat().st_ino for file in BUCKET.rglob("*")}

@@ -34,6 +34,7 @@ _STRATEGIES = {
 
 
 def create_study(transcript, columns, options):
+    """Write the sites' tables with these space-separated columns, and run `new`. The default target is the last one."""
     write_tables(columns)
     transcript.run(f"new study {options} --from a.csv b.csv c.csv")
 
@@ -189,12 +190,13 @@ def own_loop(options, answer_round, transcript):
     clients = sorted(Path("study/clients").glob("*.toml"))
     for client in clients:
         state = Path("private", client.stem).resolve().as_uri()
+        # `state` must precede all TOML tables. The appended keys join the file's last table, its [[agreement]].
         client.write_text(f'state = "{state}"\n{client.read_text()}parent = "{parent}"\nsettings_sha256 = "{digest}"\n')
         transcript.run(f"privacy open {client}")
 
     def poll_clients():
         for client in clients:
-            with suppress(TimeoutError, StopIteration):
+            with suppress(TimeoutError, StopIteration):  # no round is open, or the study has ended
                 answer_round(next(fedbucket.connect(client).rounds(timeout=0)))
 
     with transcript.capture("loop"):

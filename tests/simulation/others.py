@@ -1,7 +1,7 @@
 """Outside interference: other tools, other federations, accidents, and the operators who repair them.
 
 The simulated cloud (`World`) calls `ExternalActors.interfere` for each new object, until fault injection ends. Each
-`choices.departure` draws one of the given faults at the given rate, and returns None if no fault occurs.
+`choices.maybe_choose` draws one of the given faults at the given rate, and returns None if no fault occurs.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class ExternalActors:
         parent = self._world.parent
         client_keys = [key for key in parent.tampered if f"/{client}/" in key]
         for key in client_keys:
-            is_intact = parent.has(key) and parent.read(key) == parent.bytes_of(key)
+            is_intact = parent.has(key) and parent.read(key) == parent.bytes_of(key)  # its original bytes
             if not is_intact:
                 return True
         return False
@@ -147,6 +147,7 @@ class ExternalActors:
             with suppress(BudgetExceeded):
                 ledger.charge(budget, spending)
 
+        # The delay is the duration of training, so that this charge competes with the client's own.
         world.begin(name, event_id="", run=charge, ended=world.note, delay=world.scenario.duration)
 
     def _draw_tampering(self, key: str, name: str) -> None:
@@ -178,7 +179,10 @@ class ExternalActors:
         self._world.act(f"an operator restores {key}", _RESTORED_AFTER, partial(self.restore, key))
 
     def restore(self, key: str) -> None:
-        """Restore the content that the receipt or the outcome names, or else the original content."""
+        """Restore the content that the receipt or the outcome names, or else the original content.
+
+        These differ if the object was replaced before the parent first read it.
+        """
         parent = self._world.parent
         digest = self._world.parent.first[key].sha256
         match keys.parse(key):
@@ -193,5 +197,6 @@ class ExternalActors:
                 if parent.has(outcome_key):
                     outcome = Outcome.from_bytes(parent.bytes_of(outcome_key), "outcome")
                     digest = outcome.answers.get(client, digest)
+        # `known` has every content that the bucket has ever held, by digest.
         if not parent.has(key) or parent.read(key) != parent.known[digest]:
             parent.replace(key, parent.known[digest])

@@ -3,6 +3,8 @@
 `schedule.run` creates one `World` for each *schedule*, which is one simulated run. A *task* is one invocation of a
 serverless function, or one action of an outside party. *True* time is the scheduler's time: the clocks of the buckets
 and functions are wrong on purpose.
+
+Faults are injected only in the first part of a run. After that, the run is *quiet* (`faults.quiet`) and must finish.
 """
 
 import hashlib
@@ -100,7 +102,7 @@ class World:
     Args:
         seed: the seed of the noise and the masks.
         on_task_end: called after each invocation of a function.
-        on_calm: called just before fault injection ends.
+        before_quiet: called just before fault injection ends.
 
     Attributes:
         parent, inboxes, states: the parent bucket, and the clients' inboxes and private states by client.
@@ -111,7 +113,9 @@ class World:
         masking: the plaintexts of the masked updates.
     """
 
-    def __init__(self, choices: Choices, seed: int, on_task_end: Checker, on_calm: Callable[["World"], None]) -> None:
+    def __init__(
+        self, choices: Choices, seed: int, on_task_end: Checker, before_quiet: Callable[["World"], None]
+    ) -> None:
         self.choices = choices
         self.scenario = scenario = draw(choices)
         self.settings = scenario.settings
@@ -125,7 +129,7 @@ class World:
         self.masking = Masking(self.settings, self.scheduler, seed)
         self._normals = np.random.default_rng(seed).standard_normal
         self._on_task_end = on_task_end
-        self._on_calm = on_calm
+        self._before_quiet = before_quiet
         self._name_counts: dict[str, int] = {}
         self._warm_clients: dict[tuple[str, bool], Client] = {}
         self._pending_tasks = 0
@@ -163,6 +167,7 @@ class World:
     def newest(self, step: int | None = None) -> int:
         """Return the number of the newest model: now, or at scheduler step `step` if it is given."""
         prefix = keys.models(self.settings.name)
+        # `first` holds the first creation of each key. Models are numbered from 0, without gaps.
         models = [creation for key, creation in self.parent.first.items() if key.startswith(prefix)]
         if step is not None:
             models = [creation for creation in models if creation.step <= step]
@@ -206,9 +211,9 @@ class World:
         return f"after {self.seconds:g} s round {self.newest()} is open"
 
     def _end_faults(self) -> None:
-        self._on_calm(self)
+        self._before_quiet(self)
         self.faults.stop_injecting()
-        self.scheduler.switching = 0.0
+        self.scheduler.switching = 0.0  # the probability of a switch to another task
         self.quiet_at = self.scheduler.now
         self.external.restore_all()
 
@@ -238,7 +243,8 @@ class World:
 
     def deliver(self, event: ObjectCreated, delay: float, tries: int = 1) -> None:
         """Invoke an event's handler in `delay` seconds, and retry if it fails."""
-        trigger = Trigger(event.bucket.removeprefix("inbox of "), keys.parse(event.key), event.id)
+        actor = event.bucket.removeprefix("inbox of ")  # PARENT names both the parent and its bucket
+        trigger = Trigger(actor, keys.parse(event.key), event.id)
 
         def ended(task: Task, error: BaseException | None) -> None:
             self._pending_tasks -= 1
@@ -264,7 +270,13 @@ class World:
             client_rounds.handle(self._warm_client(trigger), event)
 
     def _set_timer(self, actor: str, delay: float) -> None:
-        self.begin(f"timer of {actor}", "", partial(self._fire, actor), lambda task, error: None, delay)
+        self.begin(
+            f"timer of {actor}",
+            event_id="",
+            run=partial(self._fire, actor),
+            ended=lambda task, error: None,
+            delay=delay,
+        )
 
     def _fire(self, actor: str) -> None:
         """Fire a timer, and schedule its next firing."""

@@ -27,7 +27,7 @@ def answered_once(sections: Mapping[str, Any]) -> MaskedFederation:
     """Return a federation in which alder has revealed shares for one cohort, and is now asked about a smaller one."""
     federation = start_unmasking(**sections)
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
-    federation.parent_bucket.remove(str(ANSWER))
+    federation.parent_bucket.remove(str(ANSWER))  # alder ignores a request while its answer exists
     original = request(federation, "alder")
     replace_object(federation, REQUEST, original.model_copy(update={"members": original.members[1:]}).to_bytes())
     return federation
@@ -54,6 +54,11 @@ def remove_state_matching(federation: MaskedFederation, *parts: str) -> None:
     ],
 )
 def test_no_loss_allows_a_second_cohort(sections: Mapping[str, Any], lost: list[str], error: type[Exception]) -> None:
+    """The first cohort is recorded both in "unmasked/" and in the ledger, so the ledger alone still detects a second.
+
+    If the ledger or the stored update ("releases/") is missing, the client knows that it has lost state, and refuses to
+    answer for any cohort.
+    """
     federation = answered_once(sections)
     remove_state_matching(federation, *lost)
     with pytest.raises(error):

@@ -1,7 +1,7 @@
 """The test vectors of docs/specification/format.md: a client in another language must get the same bytes.
 
 In the vectors' names, b is the secret of alder's own mask, k is the secret that a pair of clients shares, and PRG is
-the pseudorandom stream that a secret generates.
+the pseudorandom stream that a secret generates. "body" is the digest of the masked update and its commitments.
 """
 
 import re
@@ -46,6 +46,7 @@ def vectors() -> dict[str, str]:
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": "orchard", "round": "0"})
     binding = Binding(settings.sha256, 0, sha256(model))
     party = Party(settings, "alder", key_of("alder"), binding)
+    # `masked_file` draws the same b from `ones`.
     self_secret = int.from_bytes(ones(31))  # a secret has 31 bytes, or 62 hexadecimal digits
     pairs = {client: party.pair_secret(client) for client in THREE[1:]}
     file = masked_file(party, ones, DIFFERENCE, model, {})
@@ -88,4 +89,5 @@ def test_upload_matches_the_vectors() -> None:
     birch = Party(settings, "birch", key_of("birch"), binding)
     decrypted_shares = birch.open("alder", file["sealed"][THREE.index("birch")].tobytes(), expected["body"])
     assert decrypted_shares is not None
+    # The share of b comes first, before the shares of the pairs' secrets.
     assert decrypted_shares[:32].hex() == expected["share of b for birch"]

@@ -16,7 +16,7 @@ def joint_norm(tensors):
 
 def test_one_norm_is_taken_over_all_tensors():
     clipped = clip_l2({"a": np.array([3.0, 0.0]), "b": np.array([[4.0]])}, 1.0)
-    assert clipped.norm == 5.0
+    assert clipped.norm == 5.0  # the norm before clipping
     assert clipped.tensors["a"] == pytest.approx([0.6, 0.0])
     assert clipped.tensors["b"] == pytest.approx(np.array([[0.8]]))
 

@@ -66,7 +66,7 @@ def test_the_noise_is_gaussian_with_the_sd_asked_for(normals, u):
 
 
 def test_a_frozen_layer_is_released_as_noise(normals):
-    released = release(np.zeros(50_000), 0.7, normals)
+    released = release(np.zeros(50_000), 0.7, normals)  # a frozen layer's update is zero
     assert np.count_nonzero(released) == 50_000
     assert len(np.unique(released)) > 49_900
 
@@ -113,6 +113,7 @@ def test_the_slack_is_two_steps_in_every_dimension():
 @pytest.mark.parametrize("dimension", [1, 650, 10**6, 10**9])
 @pytest.mark.parametrize("multiplier", [0.3, 4.0, 300.0])
 def test_padded_sensitivity_covers_rounding(dimension, multiplier):
+    """The padded sensitivity sets the noise, and the noise sets the slack. The padding must cover that slack."""
     padded = padded_sensitivity(0.02, multiplier, dimension)
     assert padded >= 0.02 + rounding_slack(dimension, multiplier * padded)
     # The relative padding is about 2 · multiplier · √dimension / 2³⁰, or 1.9e-6 · multiplier at a million dimensions.

@@ -47,6 +47,7 @@ PRICES: dict[str, Any] = {
 GCP_JOB_RATE = 4 * 0.000018 + 16 * 0.000002
 AZURE_JOB_RATE = 4 * 0.000024 + 8 * 0.000003
 # For each store method: the kind of request that is billed, and how many.
+# `folders` lists the bucket's top level, and then the study's folder to confirm that it holds an object.
 BILLED_AS = {"create": ("create", 1), "commit": ("create", 1), "list": ("list", 1), "folders": ("list", 2)}
 BILLED_AS |= {"read": ("read", 1), "read_into": ("read", 1), "stat": ("read", 1)}
 
@@ -86,6 +87,7 @@ def test_bill_matches_a_calculation_by_hand(run: Path, prices: Path) -> None:
     azure_egress = 0.087
     azure_gib = 0.000026
 
+    # The requests are `ROUND` plus twice `ANSWER` for the parent, and `OWN` for each client.
     # The parent pays for 19 writes (including lists), 36 reads, 1 GB sent to Azure, and 100 s of 1 vCPU and 1 GiB.
     parent_per_second = gcp_vcpu + gcp_gib
     parent_requests = 19 * gcp_write + 36 * gcp_read
@@ -172,7 +174,7 @@ def count_protected_round(clients, *, private, masked):
     )
     at_parent = Counter()
     at_clients = Counter()
-    for (_, call), times in WarmFederation(settings).start().count_round(2).items():
+    for (_, call), times in WarmFederation(settings).start().count_round(round_=2).items():
         kind, _ = BILLED_AS[call.split()[0]]
         is_at_parent = any(folder in call for folder in ("/public/", "/updates/", "/rounds/"))
         counter = at_parent if is_at_parent else at_clients
@@ -204,6 +206,7 @@ def test_protection_adds_requests_to_the_bill(run, section):
 
 
 def dollars(run: Path, *options: object) -> dict[tuple[str, str], float]:
+    """Return the bill by (payer, item). The payer is "clients" for a round, but "client" for one site's idle month."""
     items = json.loads(command_output("cost", run, "--json", *options))["items"]
     return {(item["payer"], item["what"]): item["dollars"] for item in items}
 
@@ -249,6 +252,7 @@ def test_bucket_bill_states_that_compute_is_omitted(run):
 
 
 def test_thousands_are_printed_without_an_exponent(run: Path, prices: Path) -> None:
+    # Two clients train for 1,000 s with 4 GiB each.
     assert "8,000 GiB-seconds" in command_output("cost", run, "--prices", prices)
 
 
@@ -256,6 +260,7 @@ def test_idle_cost_depends_on_the_inboxes(run, prices):
     # Each of the 4,464 firings takes 1 list, 1 read and 1 s with 4 GiB. The fixed monthly cost is 0.70.
     in_azure = 4464 * (0.0000065 + 0.0000005 + 4 * 0.000026) + 0.70
     in_both_clouds = command_output("cost", run, "--prices", prices)
+    # In Google Cloud, the firings cost 0.10, and the fixed monthly cost is 0.90.
     assert "each site in gcp: 1.0000" in in_both_clouds
     assert f"each site in azure: {in_azure:.4f}" in in_both_clouds
     summary = run / "summary.json"

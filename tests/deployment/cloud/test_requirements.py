@@ -37,6 +37,7 @@ PYTHONS = ("3.11", "3.12", "3.13")  # the versions that the cloud functions run
 # The GPU packages that the Makefile leaves out of the requirements.
 (CUDA_LINE,) = re.findall(r"^CUDA := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
 CUDA = set(CUDA_LINE.split())
+# Throughout this file, `function` is the path of a function's requirements file.
 for_each_function = pytest.mark.parametrize("function", EXTRAS)
 
 
@@ -67,8 +68,8 @@ def test_function_lists_exactly_its_transitive_needs(function: str, version: str
     if "encoders" in EXTRAS[function] and find_spec("transformers") is None:
         pytest.skip("needs the metadata of transformers: make transformers")
     listed = read_requirements(ROOT / function)
-    installed = {name for name, pin in listed.items() if applies(pin, version)}
-    assert installed == transitive_names(direct_requirements(function), version), "run `make requirements`"
+    applicable = {name for name, pin in listed.items() if applies(pin, version)}
+    assert applicable == transitive_names(direct_requirements(function), version), "run `make requirements`"
 
 
 def test_the_pins_allow_the_python_of_debian_12():
@@ -126,6 +127,7 @@ def transitive_names(direct: list[Requirement], version: str) -> set[str]:
 
 
 def required_by(name: str, extras: set[str], version: str) -> list[Requirement]:
+    """Return a package's direct requirements: those of its `extras`, and its base dependencies (the extra "")."""
     try:
         texts = requires(name) or []
     except PackageNotFoundError:  # only another Python version needs it, so its dependencies are unknown here

@@ -20,7 +20,10 @@ def list_codes(subject):
 
 
 def fit_target(transform, **options):
-    """Return a model of the transformed target, and the ratio of its mean prediction to the mean outcome."""
+    """Return a model of the transformed target, and the ratio of its mean prediction to the mean outcome.
+
+    The fit is private by default. With `noise_sd=0`, it neither adds noise nor clips.
+    """
     values = draw(2000, 0, classes=0).values
     rows = columns_of(**{**values, "y": transform(values["y"])})
     model, _ = fit_sites({"a": rows}, classes=0, **options)
@@ -34,7 +37,7 @@ def fit_target(transform, **options):
 )
 def test_clipped_tail_warns_and_withholds_the_average(transform, direction):
     model, ratio = fit_target(transform)
-    assert ratio < 0.8
+    assert ratio < 0.8  # the predictions are too close to 0, which for a negative target means too high
     with pytest.warns(UserWarning, match=direction):
         model.at_site("a").predict({"age": [0], "dose": [0], "noise": [0], "ward": ["a"]})
     assert model.averages is None
@@ -66,6 +69,7 @@ def test_a_model_file_warns_of_too_few_rows_for_its_noise(classes, noise_sd, war
 
 @pytest.mark.parametrize(("examples", "limits", "warns"), [(5, None, True), (800, None, False), (5, [0, 99], False)])
 def test_settings_warn_of_excess_noise(examples, limits, warns):
+    """The warning concerns ranges that are learned from too few rows, so it does not apply to a declared range."""
     settings = table_settings(examples=examples, table=schema({"age": {"kind": "numeric", "range": limits}}))
     has_warning = "excess-noise" in list_codes(AdditiveKind(settings).describe())
     assert has_warning == warns

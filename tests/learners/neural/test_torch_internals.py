@@ -65,6 +65,7 @@ def test_sum_is_unchanged_without_the_write_counter(monkeypatch):
     monkeypatch.setattr(layer_hooks, "count_writes", lambda _: torch_internals.count_writes(object()))
     parameters = dict(model.named_parameters())
     hooked_layers = layer_hooks.find_layers(model, cross_entropy, parameters, x[:1], y[:1])
+    # Any recorded input may now have been overwritten, so no layer's gradient may be computed from its input.
     assert hooked_layers == {}
     torch.testing.assert_close(
         clipped_gradient_sum(model, cross_entropy, x, y, 0.5).tensors, expected, atol=1e-6, rtol=0
@@ -82,7 +83,7 @@ def test_renamed_tensor_registries_are_still_found():
 def test_distribution_checks_are_restored_without_the_private_flag(monkeypatch):
     monkeypatch.delattr(Distribution, "_validate_args")
     with torch_internals.skip_distribution_checks():
-        Normal(0.0, -1.0)
+        Normal(0.0, -1.0)  # the negative scale is not noticed
     with pytest.raises(ValueError, match="scale"):
         Normal(0.0, -1.0)
 

@@ -79,14 +79,15 @@ def fit(levels, **differences):
     """
     table = make_table(levels)
     rows = draw(table, 1, **differences)
-    site_models = fit_own_models(table, rows, np.arange(len(rows)))
+    site_models = fit_own_models(table, rows, persons=np.arange(len(rows)))  # one person per row
     _, stack = personalize_additive(fit_without_noise(table, draw(table, seed=0, count=2000)), site_models)
     return FittedSite(site_models, stack, draw(table, seed=2, count=2000, **differences))
 
 
 def load(table, tensors):
     """Write the tensors as site a's personalised model file, and load that file."""
-    data = dump_personalized(Personalized(tensors, "", 1), layout.dump({"w": np.zeros(1)}, {}), "a", table)
+    global_model = layout.dump({"w": np.zeros(1)}, {})
+    data = dump_personalized(Personalized(tensors, strength="", rows=1), global_model, "a", table)
     return AdditiveKind.load(read_model_file(data, "own"), "own")
 
 
@@ -136,10 +137,10 @@ def test_stack_survives_a_ruined_federated_model(levels, factor):
 def test_trees_get_no_credit_for_recognising_persons():
     table = make_table()
     persons = np.repeat(np.arange(60), 10)
-    rows = draw(table, seed=1, count=60).take(persons)
+    rows = draw(table, seed=1, count=60).take(persons)  # each person has ten identical rows
     federated = fit(REGRESSION).stack.federated
     _, folds_by_person = personalize_additive(federated, fit_own_models(table, rows, persons))
-    _, folds_by_row = personalize_additive(federated, fit_own_models(table, rows, np.arange(600)))
+    _, folds_by_row = personalize_additive(federated, fit_own_models(table, rows, persons=np.arange(600)))
     trees = 2  # the position of the trees among the stack's weights
     # If a person's identical rows are in several folds, memorising them pays off.
     assert folds_by_person.weights[trees] < 0.3
@@ -164,7 +165,8 @@ def test_a_stack_warns_at_another_site_than_its_own():
 
 def test_pooled_trees_know_the_site():
     table = make_table()
-    sites = [(draw(table, seed, 300, shift=4 * seed), np.arange(300)) for seed in (0, 1)]
+    persons = np.arange(300)
+    sites = [(draw(table, seed, 300, shift=4 * seed), persons) for seed in (0, 1)]
     first_site_rows, _ = sites[0]
     low, high = (
         model.outputs(first_site_rows.values).mean() for model in fit_pooled_boosting(table, sites, knows_site=True)
@@ -176,7 +178,7 @@ def test_pooled_trees_know_the_site():
 def test_degenerate_site_gets_a_usable_model(levels):
     _, usual, test = fit(levels)
     values = {"x": np.full(12, np.nan), "ward": np.zeros(12, int), "y": np.zeros(12, int if levels else float)}
-    site_models = fit_own_models(usual.table, Columns(values, np.ones(12)), np.arange(12))
+    site_models = fit_own_models(usual.table, Columns(values, np.ones(12)), persons=np.arange(12))
     personalized, _ = personalize_additive(usual.federated, site_models)
     model = load(usual.table, personalized.tensors)
     assert np.isfinite(model.predictor.outputs(test.values)).all()
@@ -200,6 +202,7 @@ def test_a_damaged_file_is_refused():
         for damaged in ({}, {name: tensor * np.nan}, {name: tensor[None]}):  # missing, NaN, wrong shape
             with pytest.raises(InvalidTensorFile):
                 load(stack.table, others | damaged)
+    # The table has two inputs, so these trees split on columns that do not exist.
     with pytest.raises(InvalidTensorFile, match="out of range"):
         load(stack.table, tensors | {"boosting.columns": tensors["boosting.columns"] + 2})
 

@@ -59,7 +59,7 @@ def test_new_requires_no_privacy_and_masks_from_three_sites(tmp_path):
         folder = tmp_path / f"of-{count}"
         assert WARNING in text(run("new", folder, "--model", "trees", "--no-privacy", "--from", *files[:count]))
         settings = read_federation(folder / "federation.toml")
-        assert settings.total_rounds == 30
+        assert settings.total_rounds == 30  # 26 fitting rounds by default, two for binning and two for evaluation
         has_secure_aggregation = settings.secure_aggregation is not None
         assert has_secure_aggregation == is_masked
     key_permissions = {key.stat().st_mode & 0o777 for key in tmp_path.glob("of-3/clients/*.key")}
@@ -83,6 +83,7 @@ def test_a_local_run_gives_baselines_a_report_and_exports(tmp_path):
     for form, name in (("xgboost", "model.json"), ("onnx", "model.onnx"), ("csv", "importance.csv")):
         assert run("export", out, "--to", form).exit_code == 0
         assert (out / form / name).stat().st_size
+    # In the generated rows, a large b means that the outcome follows the sign of a.
     rows = {"a": [1.0, -1.0], "b": [1e5, 1e5], "ward": ["w0", "w0"]}
     assert fedbucket.load(out / "model.safetensors").predict(rows).tolist() == ["ill", "well"]
 

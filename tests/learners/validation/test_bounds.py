@@ -55,7 +55,7 @@ def largest_moves(learner, pinned=None, probes=24):
     for round_, planned in enumerate(learner.plan):
         round_moves = []
         hostile_states = [{**hostile_state(honest, generator), **pinned_state} for _ in range(probes)]
-        for state in (honest, honest, *hostile_states):  # each state is tried with new random rows
+        for state in (honest, honest, *hostile_states):  # the honest state gets two trials, with different rows
             rows = generate_rows(table, 21, generator, extreme=0.15)
             position = generator.integers(len(rows) + 1)
             extra = generate_rows(table, 1, generator, extreme=0.25)
@@ -64,6 +64,7 @@ def largest_moves(learner, pinned=None, probes=24):
             with_extra = learner.row_sum(round_, state, training_only(extended))
             round_moves.append(np.linalg.norm(with_extra - without))
         moves.append(np.max(round_moves))
+        # Complete the round on ordinary rows, to get the honest state of the next round.
         values = learner.row_sum(round_, honest, training_only(typical))
         honest = learner.advance(round_, honest, Total(values, learner.study.noise_at(planned.share)))
     return np.array(moves)

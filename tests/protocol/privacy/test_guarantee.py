@@ -56,7 +56,7 @@ def test_metric_uses_exactly_its_share_of_mu() -> None:
 
 
 def test_error_names_the_invalid_argument() -> None:
-    for epsilon in (0.0, -1.0, 1e-4, 1e13, math.nan):
+    for epsilon in (0.0, -1.0, 1e-4, 1e13, math.nan):  # ε must lie between 1e-3 and 1e12
         with pytest.raises(ValueError, match="epsilon"):
             gaussian_mu(epsilon, 1e-5)
     for delta in (0.0, 1.0, math.nan):

@@ -58,7 +58,7 @@ def distance(one, other):
 
 
 def test_replace_one_adjacency_doubles_the_sensitivity():
-    assert client_sensitivity(0.5) == 1.0
+    assert client_sensitivity(0.5) == 1.0  # always 2C, because a client's data set is replaced
     assert example_sensitivity(0.5, "add-or-remove") == 0.5
     assert example_sensitivity(0.5, "replace-one") == 1.0
     # One step: ηC/n, with η = 4, C = 1 and n = 200.
@@ -77,6 +77,7 @@ def test_one_step_sensitivity_is_tight(generator, adjacency):
     farthest = 0.0
     for _ in range(10):
         x, y = rows(generator, 10)
+        # A slot is a row's position in the sum. The other rows keep their slots when one row is removed.
         slots = ordered_slots(10)
         slots_of_neighbour = slots_without_row(slots, 0) if adjacency == "add-or-remove" else slots
         update = one_step(softmax_regression(), cross_entropy, x, y, slots=slots, **settings)

@@ -122,7 +122,7 @@ def test_new_mechanism_needs_three_files(
     assert report["statement"]["mechanism"] == "gaussian"
     assert report["statement"]["epsilon_federation"] <= 8.0
     assert report["charges"] == [["orchard", 0], ["orchard", 1]]
-    assert report["models"] == 3
+    assert report["models"] == 3  # the initial model, and one per round
     assert report["verdicts"] == ["good", "good"]
     assert "the noise in the average of all 3 sites" in report["noise"]
     assert "Gaussian noise, clip norm 1" in report["page"]

@@ -18,6 +18,7 @@ def with_parent(member, store):
 
 
 def test_denial_is_an_error_only_after_the_first_study(caplog):
+    """A denial may mean that the member is not admitted yet. Having copied a study proves that it was admitted."""
     grove = Consortium()
     denied = with_parent(grove.member(CLIENTS[0]), restrict_access(grove.bucket, (), ()))  # no permissions at all
     relay.sweep(denied)

@@ -1,4 +1,7 @@
-"""Parties on their own hardware poll quickly while a study advances, and follow a changed client.toml."""
+"""Parties on their own hardware poll quickly while a study advances, and follow a changed client.toml.
+
+`grove` is a consortium of the members alder and birch. Its `step` lets the parent and then each member poll once.
+"""
 
 import pytest
 
@@ -94,7 +97,7 @@ def test_running_client_waits_for_valid_settings(tmp_path, monkeypatch):
             file.write_text(settings + "mistake = 1\n")
             rows = tmp_path / "alder/rows.csv"
             rows.write_text("Export of May\n" + rows.read_text())
-            grove.step(times=2)
+            grove.step(times=2)  # opens round 0, which alder could answer from its next poll on
         elif number == 2:
             file.write_text(settings + "[file]\ntitle_lines = 1\n")
         elif number == 3:

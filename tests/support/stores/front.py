@@ -62,7 +62,7 @@ class Handler(BaseHTTPRequestHandler):
         proxy = self.server.proxy
         body = self.read_body()
         headers = {name.lower(): value for name, value in self.headers.items()}
-        headers.pop("expect", None)
+        headers.pop("expect", None)  # this server has already answered "Expect: 100-continue"
         request = Request(self.command, self.path, headers, body)
         proxy.requests.append((request.method, request.path))
         refusal = proxy.rule(request)
@@ -94,6 +94,7 @@ class Handler(BaseHTTPRequestHandler):
         response = connection.getresponse()
         data = response.read()
         connection.close()
+        # `read` has joined any chunks, so the body is sent on with a length instead of a transfer encoding.
         headers = [(name, value) for name, value in response.getheaders() if name.lower() != "transfer-encoding"]
         if response.getheader("Content-Length") is None:
             headers.append(("Content-Length", str(len(data))))

@@ -91,6 +91,7 @@ def test_progress_covers_all_shards_of_a_folder(tmp_path, progress):
 
 
 def test_progress_line_needs_a_terminal_and_is_erased_on_error(tmp_path, monkeypatch):
+    # The file's name has an escape sequence, which must not reach the terminal. Line 3 has too many cells.
     path = write_rows(tmp_path / "a\x1b[31m.csv", ["1", "2,3,4"])
 
     def read_to(out):
@@ -114,6 +115,7 @@ def test_a_log_gets_a_line_of_progress_every_half_minute(tmp_path):
     with show_reading(out, lambda: seconds), track_reading(tmp_path / "a.csv", 2**30) as advance:
         for seconds in range(121):  # also advances the clock that `show_reading` was given
             advance(seconds / 120)
+    # The start (0 %) and the end (100 %) are never logged.
     assert out.getvalue() == "reading a.csv  25 %\nreading a.csv  50 %\nreading a.csv  75 %\n"
 
 
@@ -122,7 +124,7 @@ def test_check_reads_a_file_once_if_it_is_written_as_declared(tmp_path, progress
     passes = progress.count(0)
     assert passes == 1
     assert fitness.checked.rows == 31
-    assert '"9999"' in fitness.notes[0]
+    assert '"9999"' in fitness.notes[0]  # the same pass found the outlier
 
 
 @pytest.mark.parametrize("limit", ["MAX_TEXT", "MAX_ROW"])
@@ -169,6 +171,7 @@ def test_too_many_values_are_refused_before_most_are_parsed(tmp_path, progress, 
 
 @pytest.mark.parametrize("name", ["a.csv", "a.parquet"])
 def test_an_oversized_cell_is_missing(tmp_path, name):
+    """A cell may have up to 1,000 characters."""
     path = write_rows(tmp_path / name, ["7".zfill(1000), "7".zfill(1001), "7".zfill(500_000)])
     (block,) = read_blocks(path, make_table(), ["x", "y"])
     assert block["x"].missing.tolist() == [False, True, True]
@@ -196,7 +199,7 @@ def test_many_levels_use_bounded_memory(tmp_path):
 
 
 def test_version_1_holds_out_by_the_shortest_form_of_each_number(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.formats.reading._TRAINING_ROWS", 1)
+    monkeypatch.setattr("fedbucket.tables.formats.reading._TRAINING_ROWS", 1)  # read one row per block
     draw = random.Random(0)
     cells = ["", "0", "-0", "0.0001", "0.00001", "1.50", "1.0", "01", "+1", "1.", ".5", "1e3", "9007199254740993"]
     for _ in range(1000):

@@ -48,6 +48,7 @@ def test_one_more_row_in_any_place_adds_one_row_to_one_set(generator, monkeypatc
 def test_all_readers_agree_on_the_split(tmp_path, generator):
     table = table_of(PATIENTS)
     file = write_csv(tmp_path / "rows.csv", table, patients(500, generator))
+    # The split must also be the same under a schema with other ranges, other levels and another model.
     ranged = {"kind": "numeric", "range": [0, 1]}
     other = table_of({"age": ranged, "ph": ranged, "ward": {"kind": "category", "levels": ["c"]}}, model="logistic")
     held_out = read_split(file, table).held_out

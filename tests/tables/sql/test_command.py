@@ -26,7 +26,7 @@ LATE_FAILURE = NUMBERS.format(50_000) + f"SELECT abs({SMALLEST_INT64 + 50_000} -
 
 
 def list_files():
-    """Return the names of the files that the command has left in the current folder."""
+    """Return the names of the files in the current folder, except the fixtures' database and query."""
     return {path.name for path in Path().rglob("*")} - {"site.db", "cohort.sql"}
 
 
@@ -68,7 +68,7 @@ def test_sigterm_removes_the_partial_file(extract, sqlite, monkeypatch):
     sigint_handler = signal.getsignal(signal.SIGINT)
     sigterm_handler = signal.getsignal(signal.SIGTERM)
     try:
-        extract(sqlite.url, ONE, status=130)
+        extract(sqlite.url, ONE, status=130)  # the same status as after Ctrl-C
     finally:
         signal.signal(signal.SIGINT, sigint_handler)
         signal.signal(signal.SIGTERM, sigterm_handler)
@@ -172,6 +172,11 @@ def test_only_a_changed_query_gets_a_warning(extract, sqlite):
     ],
 )
 def test_a_limit_on_the_whole_result_is_found(text, keyword):
+    """Under a limit, one row can decide whether another is exported, which differential privacy does not allow for.
+
+    A limit counts only in the outermost query, and a sample counts anywhere. A Bernoulli sample does not count, because
+    it draws each row independently.
+    """
     assert Query(text).find_row_limit() == keyword
 
 
@@ -248,6 +253,7 @@ def test_no_error_shows_the_password(extract, url):
 
 @pytest.mark.parametrize("spelling", ["Hunter;}}2x", "Hunter;}2x"])
 def test_a_password_inside_an_odbc_string_is_hidden_too(sqlite, spelling):
+    """Within braces, ODBC writes "}" as "}}". An error may quote the password in either spelling."""
     options = quote_plus("UID=a;PWD={Hunter;}}2x};")
     database = Database.from_url(f"{sqlite.url}?uri=true&odbc_connect={options}")
     with pytest.raises(FedbucketError) as raised, database.connect():

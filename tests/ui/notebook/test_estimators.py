@@ -35,6 +35,7 @@ def test_the_estimator_checks_pass_but_for_the_listed_ones(estimator_class):
 def test_labels_keep_their_type_and_their_probabilities(frame, labels):
     y = np.array(labels)[frame.died]
     model = FederatedClassifier(privacy=False, model="glm").fit(frame[INPUTS], y, sites=frame.hospital)
+    # The federated model has an effect for each site, so the reference needs an indicator for each.
     with_sites = frame[INPUTS].join(frame.hospital.str.get_dummies())
     reference = LogisticRegression(C=np.inf, tol=1e-10, max_iter=10_000).fit(with_sites, y)
     assert model.predict(frame[INPUTS]).dtype == y.dtype
@@ -62,6 +63,7 @@ def test_cross_validation_passes_the_sites_through_a_pipeline(frame, is_routed):
 
 
 def test_the_estimator_decides_the_task_whatever_the_values_suggest(frame):
+    # Four whole numbers look like classes, and twelve look like a quantity.
     grades = (frame.age // 10).clip(4, 7)
     assert FederatedRegressor(privacy=False, n_sites=2).fit(frame[INPUTS], grades).score(frame[INPUTS], grades) > 0.8
     many = FederatedClassifier(privacy=False, n_sites=2).fit(frame[INPUTS], np.arange(len(frame)) % 12)
@@ -100,6 +102,7 @@ def test_predict_accepts_sites_and_warns_in_sklearn_terms(frame):
     with pytest.warns(UserWarning, match="no effect for the site 'Mars'"):
         model.predict(inputs, "Mars")
 
+    # Values outside the learned range cause a warning, and an error if they make up most of a column.
     impossible_in_zurich = np.where(frame.hospital == "Zürich", 900, frame.age)
     with pytest.warns(UserWarning, match=f"of {len(frame)} values outside"):
         model.predict(inputs.assign(age=impossible_in_zurich), frame.hospital)
@@ -111,5 +114,6 @@ def test_predict_accepts_sites_and_warns_in_sklearn_terms(frame):
 def test_too_few_rows_cause_only_a_warning(frame):
     with pytest.warns(fedbucket.StudyWarning, match="too few rows for this noise"):
         model = FederatedClassifier(epsilon=0.1, n_sites=2).fit(frame[INPUTS][:60], frame.died[:60])
+    # Such ages would normally be refused. With this much noise, the learned ranges may be wrong and are not enforced.
     with_huge_ages = frame[INPUTS].assign(age=frame.age * 1e30)
     assert model.predict(with_huge_ages).shape == (len(frame),)

@@ -1,6 +1,8 @@
 """When gradients are summed in float32, even an adversarial example moves the sum by at most the clip norm.
 
 Clipping aims below the clip norm by the fraction `SLACK`, to leave room for rounding errors.
+
+A *slot* is an example's position in the sum. `present` marks the slots that hold an example, and the rest are padding.
 """
 
 import math
@@ -79,15 +81,16 @@ def test_non_finite_gradient_counts_like_padding(value: float) -> None:
     ("width", "dtype", "clip_norm", "slack"),
     [
         (512, torch.float32, 1.0, float32_sum.SLACK),
-        (64, torch.float32, 1.0, 0),
+        (64, torch.float32, 1.0, 0),  # fewer than 2¹⁷ weights
         (512, torch.float64, 1.0, 0),
         (512, torch.bfloat16, 1.0, 0),
-        (512, torch.float32, 1e-30, 0),
+        (512, torch.float32, 1e-30, 0),  # the clip norm is so small that underflow would matter
     ],
 )
 def test_slack_applies_only_to_large_float32_models(
     width: int, dtype: torch.dtype, clip_norm: float, slack: float
 ) -> None:
+    """Only the first case is summed in float32. The others are summed in float64, without this slack."""
     model = nn.Linear(width, width, dtype=dtype)
     x = torch.ones(1, 2, width, dtype=dtype)
     sums = clipped_gradient_sum(model, lambda output, _: output.sum(), x, torch.zeros(1), clip_norm).tensors

@@ -68,4 +68,4 @@ def test_folder_without_cards_is_refused(tmp_path: Path) -> None:
 def test_deployed_does_not_advise_adding_tables(tmp_path: Path, option: str) -> None:
     result = CliRunner().invoke(main, ["new", str(tmp_path / "study"), "--deployed", str(CARDS), option])
     assert result.exit_code == 2
-    assert "--from" not in result.output
+    assert "--from" not in result.output  # the option that names the sites' tables
