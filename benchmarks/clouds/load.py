@@ -128,9 +128,13 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
 def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, seconds: float) -> dict[str, Any]:
     """Send the events, and return how fast they were acknowledged and the memory of the largest process."""
 
+    def largest_mib(field: str) -> float:
+        """Return the current ("VmRSS") or the peak ("VmHWM") memory of the function's largest process."""
+        return max(memory(host.pid or 0, field))  # `pid` is None only before the start and after a kill
+
     def measure_warm_mib() -> float:
         flood.wait_for_acknowledged(int(_WARM_SHARE * len(flood.uploads) * duplicates))
-        return max(memory(host.pid or 0, "VmRSS"))
+        return largest_mib("VmRSS")
 
     def send() -> tuple[int, float]:
         count = flood.run(router, duplicates, seconds)
@@ -152,8 +156,8 @@ def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, se
         "failed_attempts": flood.failed_attempts,
         "mib_of_a_function_process": {
             "warm": round(warm_mib, 1),
-            "at_the_end": round(max(memory(host.pid or 0, "VmRSS")), 1),
-            "peak": round(max(memory(host.pid or 0, "VmHWM")), 1),
+            "at_the_end": round(largest_mib("VmRSS"), 1),
+            "peak": round(largest_mib("VmHWM"), 1),
         },
     }
 
@@ -183,7 +187,7 @@ def _upload(store: Store, clients: int, parameters: int) -> str:
     for bucket in (store, reference_store):
         rounds.start(bucket, federation, initial_model)
     for number in range(clients):
-        weights["weight"] += np.float32(0.001)
+        weights["weight"] += np.float32(0.001)  # gives each client a different update
         client = client_id(number)
         key = keys.Answer(NAME, client, 0)
         update = layout.dump(weights, {"federation": NAME, "round": "0", "client": client})

@@ -68,7 +68,7 @@ class _Connection(socketserver.StreamRequestHandler):
         else:
             self._send_headers(200, "application/octet-stream", size)
         self.wfile.flush()
-        if method == "GET":
+        if method == "GET":  # a HEAD request gets only the headers
             self.connection.sendfile(file, first, last + 1 - first)
 
     def _send_headers(self, status: int, content_type: str, length: int, more_headers: str = "") -> None:

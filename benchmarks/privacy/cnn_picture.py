@@ -32,6 +32,7 @@ def draw(measurements: dict[str, Any]) -> str:
     for row, class_ in reversed(list(zip(rows, _CSS_CLASSES, strict=True))):  # so that fedbucket's curve is on top
         points = list(enumerate(row["by_round"]))
         parts.append(plot.curve(points[1:], class_))  # without the initial model
+        # At the last round, draw a bar for the range over the seeds, and a dot for their mean.
         parts += plot.spread(conditions["rounds"], row["accuracies"], row["mean"], class_, number=False)
     parts += _labels(plot, rows)
     parts += _notes(conditions)

@@ -49,7 +49,7 @@ class Point:
     """One run's settings, and the test accuracy of its last model.
 
     Attributes:
-        example: the study's name.
+        example: the name of a study in `EXAMPLES`. It is unrelated to the privacy unit "example", which is one row.
         curve: the privacy unit ("example" or "client"), or a baseline ("pooled", "alone" or "no noise").
         epsilon: None for a baseline.
     """
@@ -84,6 +84,7 @@ def measure(
             with tempfile.TemporaryDirectory() as folder:
                 study = write_partition(example, seed, Path(folder))
                 clients = list(study.clients)
+                # `baseline` and `federated` each train a model, and return its test accuracy.
                 yield Point(name, "pooled", None, seed, study.baseline(clients))
                 local_only = statistics.mean(study.baseline([client]) for client in clients)
                 yield Point(name, "alone", None, seed, local_only)
@@ -133,7 +134,7 @@ def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
         with tempfile.TemporaryDirectory() as folder:
             study = write_partition(example, seeds[0], Path(folder))
             settings = study.settings(epsilon=1.0)  # the sizes are the same for any ε
-            trainable = (weight for weight in study.task.model(0).parameters() if weight.requires_grad)
+            trainable = (weight for weight in study.task.model(seed=0).parameters() if weight.requires_grad)
             sizes[name] = {
                 "clients": len(settings.client),
                 "training_examples": sum(entry.examples for entry in settings.client),

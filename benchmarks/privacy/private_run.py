@@ -42,6 +42,7 @@ def time_run(task: str, steps: int, folder: Path, *, private: bool, baselines: b
         settings.write_text(settings.read_text().replace('"none"', privacy))
         for client in folder.glob("clients/*.toml"):
             text = client.read_text().replace('"none"', '"dp-sgd"')
+            # `max_epsilon` joins the file's last table, its [[agreement]].
             client.write_text(f"{text}max_epsilon = 4.0\n[budget]\n{_GUARANTEE}")
 
     command = [sys.executable, "-m", "fedbucket", "run", settings.name, "--json"]

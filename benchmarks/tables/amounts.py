@@ -72,7 +72,7 @@ def measure_run(settings: FederationSettings, sites: dict[str, Columns], tests: 
 def measure_table(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
     """Return the means over the runs, and how many runs had each outcome."""
     settings, splits, tests = read_sites(folder, epsilon)
-    sites = {site: join_columns(list(split)) for site, split in splits.items()}
+    sites = {site: join_columns([split.training, split.held_out]) for site, split in splits.items()}
     runs = [measure_run(settings, sites, tests, seed) for seed in range(repeats)]
     ratios = [run.ratio for run in runs]
     released = [(run.ratio, *run.interval) for run in runs if run.interval]

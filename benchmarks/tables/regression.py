@@ -166,6 +166,7 @@ def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
 
     def score(table: Table, noise_sd: float) -> float:
         model = fit_sites(table, [read_split(file, table).training for file in files], noise_sd, random)
+        # A survival study holds out no rows, so `training` is the whole file.
         test = read_split(folder / "test.csv", table).training.values
         risk_scores = model.outputs(test)[:, 0]
         return concordance(risk_scores, test["time"], test["event"])

@@ -58,10 +58,11 @@ def measure_power(table: Table, sites: list[Columns], noise_sd: float, studies: 
         model = fit_sites(table, sites, noise_sd, random)
         private = {effect.term: effect for effect in estimate(model).coefficients}
         for term, exact in pooled.items():
-            if find_sign(exact):
+            is_significant = find_sign(exact) != 0
+            if is_significant:
                 detected.append(find_sign(private[term]) == find_sign(exact))
             error = private[term].standard_error
-            if error and exact.standard_error:
+            if error and exact.standard_error:  # a withheld interval has no standard error
                 width_ratios.append(error / exact.standard_error)
     return detected, width_ratios
 
@@ -71,7 +72,7 @@ def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float
     rows = join_columns(sites)
     # `noise_sd` is for the whole privacy budget. The fit gets a share s of it, and so has 1/s times the variance.
     fit_noise_sd = noise_sd / math.sqrt(fit_share(table))
-    event_rate = measure_event_rate(table, rows) or 0.0
+    event_rate = measure_event_rate(table, rows) or 0.0  # the rate is None if no row is complete
     units = float(rows.weights.sum())  # the number of rows, or of persons if persons are protected
     return PlannedFit(ClippedSums(Design(table)), units, fit_noise_sd, event_rate).width
 

@@ -52,6 +52,7 @@ def test_copy_is_readable_only_by_its_owner(bucket: Bucket, tmp_path: Path):
     bucket.create("rows", b"a,b")
     copy = fetch(bucket, "rows", tmp_path / "data")
     group_and_others = 0o077
+    # `copy.parent` holds one version of the object, and `copy.parent.parent` holds the folders of all versions.
     for folder in (tmp_path / "data", copy.parent.parent):
         assert folder.stat().st_mode & group_and_others == 0
 
@@ -105,9 +106,10 @@ def test_invalid_key_is_a_settings_error(bucket: Bucket, tmp_path: Path):
 
 
 def test_other_sources_are_passed_through(tmp_path: Path):
+    # None of these names an existing file, or an object or a prefix within a cloud bucket.
     for text in ("gs://bucket", "az://account/container", "https://host/rows", "postgresql://host/rows", "rows.csv"):
-        assert data_source(tmp_path, text, tmp_path) == text
-    assert data_source(tmp_path, "gs://bucket/rows", None) == "gs://bucket/rows"
+        assert data_source(tmp_path, text, cache=tmp_path) == text
+    assert data_source(tmp_path, "gs://bucket/rows", cache=None) == "gs://bucket/rows"  # downloads are off
 
 
 def test_cross_cloud_bucket_uses_the_configured_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -20,7 +20,7 @@ _ABAC = re.compile(
     r"SubOperationMatches\{'(?P<sub>[^']*)'\}"
     r"|ActionMatches\{'(?P<action>[^']*)'\}"
     r"|@(?P<source>Resource|Request)\[(?P<attribute>[^\]]*)\] (?P<operator>\w+) '(?P<value>[^']*)'"
-    r"|(?P<word>AND|OR|NOT|!|\(|\))"
+    r"|(?P<connective>AND|OR|NOT|!|\(|\))"
 )
 _ABAC_OPERATORS = {"StringEquals": operator.eq, "StringStartsWith": str.startswith, "StringLike": fnmatch.fnmatchcase}
 
@@ -49,7 +49,7 @@ def abac_allows(condition: str, action: str, container: str, key: str, listing: 
 
 # A term, as in `resource.name.endsWith(".json")`.
 _CEL_TERM = r'resource\.name\.(?P<method>startsWith|endsWith)\("(?P<value>[^"]*)"\)'
-_CEL_OPERATOR = r"(?P<word>&&|\|\||\(|\))"  # &&, || or a parenthesis
+_CEL_OPERATOR = r"(?P<connective>&&|\|\||\(|\))"  # &&, || or a parenthesis
 _CEL = re.compile(f"{_CEL_TERM}|{_CEL_OPERATOR}")
 
 
@@ -72,8 +72,8 @@ def _evaluate(grammar: re.Pattern[str], condition: str, evaluate_term: Callable[
     for match in grammar.finditer(condition):
         skipped = condition[end : match.start()]
         assert not skipped.strip(), f"not understood: {skipped!r}"
-        if match["word"]:
-            parts.append(_PYTHON_TOKENS[match["word"]])
+        if match["connective"]:  # a logical operator or a parenthesis
+            parts.append(_PYTHON_TOKENS[match["connective"]])
         else:
             parts.append(str(evaluate_term(match)))
         end = match.end()

@@ -19,7 +19,7 @@ from tests.support.servers import emulators
 
 pytestmark = pytest.mark.slow
 
-Install = Callable[[str], Installed]
+Install = Callable[[str], Installed]  # takes the extras to install, or "" for none
 BUCKETS = {"gcp": "gcs", "azure": "azure", "s3": "s3"}
 SETTINGS = """
 name = "trial"
@@ -72,6 +72,7 @@ def test_wheel_contains_only_fedbucket(wheel: Path) -> None:
     top_folders = {name.partition("/")[0] for name in names}  # includes fedbucket-VERSION.dist-info
     assert {folder.partition("-")[0] for folder in top_folders} == {"fedbucket"}
     assert {"fedbucket/protocol/keys/__init__.py", "fedbucket/reports/render/templates/report.html"} <= set(names)
+    # No tests are shipped. This module only has the word in its name.
     assert {name for name in names if "test" in name.lower()} == {"fedbucket/local/common_test_set.py"}
 
 
@@ -136,11 +137,11 @@ def test_tables_extra_runs_a_study_without_torch(install: Install) -> None:
     tables.fedbucket("new", "study", "--from", "a.csv", "b.csv")
     assert "fits" in tables.fedbucket("check", "study/clients/a.toml")
     assert "Median" in tables.fedbucket("statistics", "study/federation.toml")
-    tables.fedbucket("run", "study/federation.toml", "--rounds", "4")
+    tables.fedbucket("run", "study/federation.toml", "--rounds", "4")  # this run is named "study-rounds=4"
     # Four fitting rounds, and six rounds of preparation and evaluation.
     assert "10 rounds, 0 bad" in tables.fedbucket("verify", "study-rounds=4")
     tables.fedbucket("predict", "study-rounds=4", "a.csv", "--out", "risks.csv")
-    assert len((tables.folder / "risks.csv").read_text().splitlines()) == 601
+    assert len((tables.folder / "risks.csv").read_text().splitlines()) == 1 + 600  # the header and the rows
     tables.fedbucket("new", "neural", "--model", "mlp", "--from", "a.csv", "b.csv")
     assert "fedbucket[local]" in tables.fedbucket("run", "neural/federation.toml", fails=True)
     assert "Median" in tables.fedbucket("statistics", "neural/federation.toml")

@@ -7,7 +7,7 @@ from fedbucket.protocol.settings import read_federation
 from fedbucket.studies.create import new_federation
 
 ONE_STEP = "one gradient step on all"
-SHARED_NOISE = "any 9 sites together"
+SHARED_NOISE = "any 9 sites together"  # ten sites, of which one may collude
 FULL_NOISE = "all of its noise before masking"
 SERVER_OPTIMIZER = "learning rate of 0.015, with β₁ = 0.8"
 POISSON = "Poisson batches"
@@ -41,6 +41,7 @@ def test_paragraph_names_the_options_of_the_local_optimizer(tmp_path):
 
 @pytest.mark.parametrize(("epochs", "fact"), [(1, "gradient was clipped"), (3, "input was limited")])
 def test_paragraph_says_what_the_mechanism_bounds(tmp_path, epochs, fact):
+    """A single step clips each gradient. Several steps need a convex model, and bound its inputs instead."""
     new_federation(tmp_path / "study", epsilon=4.0, mechanism="ornstein-uhlenbeck", sites=2)
     settings = read_federation(tmp_path / "study/federation.toml")
     train = settings.train.model_copy(update={"local_epochs": epochs})

@@ -1,4 +1,8 @@
-"""The baselines of a run's final model, and the rows on which they are scored."""
+"""The baselines of a run's final model, and the rows on which they are scored.
+
+`sites.last_model(0)` returns the scores of the initial model, and `sites.constant()` those of a constant prediction.
+Both are measured on the common test set of 400 rows, and on each site's held-out rows, of which there are under 50.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace

@@ -53,9 +53,9 @@ def _parse_file(path):
             records = [json.loads(line) for line in path.read_text().splitlines()]
             return Contents(_format_json(records))
         case ".toml":
-            return Contents(_format_json(tomllib.loads(path.read_text())), path.read_text())
-        case ".csv" | ".status":
-            return Contents(path.read_text())
+            return Contents(data=_format_json(tomllib.loads(path.read_text())), text=path.read_text())
+        case ".csv" | ".status":  # a .status file holds a command and its exit status
+            return Contents(data=path.read_text())
         case ".txt" | ".log" | ".md" | ".py":
             return _parse_text(path.read_text())
         case ".html" | ".svg":
@@ -82,6 +82,7 @@ def _format_json(value):
 
 def _flatten(value, path):
     """Yield a line `path = value` for each leaf of a JSON value. Values that may vary get a placeholder."""
+    # An empty dict or list counts as a leaf, because it would otherwise get no line.
     if isinstance(value, dict) and value:
         for key in _list_keys(value):
             yield from _flatten(value[key], f"{path}.{key}")

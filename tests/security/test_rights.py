@@ -1,4 +1,8 @@
-"""The permissions in `docs/specification/architecture.md` suffice for honest parties, and keep clients apart."""
+"""The permissions in `docs/specification/architecture.md` suffice for honest parties, and keep clients apart.
+
+A wrapper such as `inbox_of_parent` restricts a store (a client's inbox) to the permissions of one party (the parent).
+`reference` computes the expected models from the list of each round's clients.
+"""
 
 from dataclasses import replace
 

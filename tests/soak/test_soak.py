@@ -40,6 +40,7 @@ def test_seed_determines_the_disturbances() -> None:
 
 
 def test_every_applicable_disturbance_is_drawn() -> None:
+    # Every kind is drawn once before any is repeated, so four draws suffice.
     kinds = {disturbance.kind for disturbance in islice(outages(7, VICTIMS), 4)}
     assert kinds == {"stall", "cut off", "faulty network", "full disk"}
     diskless = Victims(VICTIMS.hosts, VICTIMS.durable_stores, VICTIMS.clouds, disks=[])

@@ -34,6 +34,7 @@ def dp_sgd_settings(**sections):
 
 @pytest.mark.parametrize("absent", [(), ("cedar",)])
 def test_model_is_the_mean_of_the_noised_updates(absent):
+    """DP-SGD adds its noise during training. This federation only simulates training, so its updates are known."""
     federation = MaskedFederation(dp_sgd_settings())
     federation.offline.update(absent)
     federation.run()
@@ -49,7 +50,7 @@ def test_masking_changes_neither_noise_nor_charge():
     federation = MaskedFederation(dp_sgd_settings(rounds=1)).run()
     plain = federation_settings(FIVE_CLIENTS, rounds=1, privacy=DP_SGD, train={"learning_rate": 1.0})
     assert mechanism_of(federation.settings, "alder").events == mechanism_of(plain, "alder").events
-    assert epsilon_if_masks_fail(federation.settings) is None
+    assert epsilon_if_masks_fail(federation.settings) is None  # the guarantee does not rely on the masks
     _, charges, _ = Ledger(federation.states["alder"], "data").read()
     assert len(charges) == 1
     upload = federation.parent_bucket.read(str(keys.Answer("orchard", "alder", 0)))
@@ -65,11 +66,12 @@ def test_diverged_update_is_bounded(value):
     assert federation.summary(0).averaged == FIVE_CLIENTS
     moved = layout.load(federation.models[1])["layer.bias"] - FIRST["layer.bias"]
     examples = [entry.examples for entry in federation.settings.client]
+    # With `elements=1`, the result is the bound on each single weight.
     client_bounds = [masked_bound(federation.settings, count, elements=1) for count in examples]
     mean_bound = np.average(client_bounds, weights=examples)
     if np.isfinite(value):  # clipped to the bound
         assert moved == pytest.approx([mean_bound, 0, 0], abs=1e-4)
-    else:
+    else:  # a non-finite update counts as zero
         assert moved == pytest.approx([0, 0, 0], abs=1e-4)
 
 
@@ -102,7 +104,7 @@ def test_real_training_fits_the_fixed_point_range(train, privacy):
     learn = trainer(task, settings)
     learned = learn(assignment(settings, initial_model(task, settings)))
     difference = learned.difference["bias"]
-    released, _ = mechanism_of(settings, "alder").release_share({"bias": difference}, None)
+    released, _ = mechanism_of(settings, "alder").release_share({"bias": difference}, normals=None)
     # The release is the difference times the client's weight, so nothing was clipped.
     assert np.array_equal(released["bias"], len(rows) * difference)
     rounding_step = fixed_point_of(settings).step

@@ -47,6 +47,7 @@ def commands() -> Iterator[Command]:
         for block in re.findall(r"^```(?:text|sh)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
             yield from _find_commands(block, path)
         prose = re.sub(r"^```.*?^```$", "", text, flags=re.MULTILINE | re.DOTALL)
+        # A command that is abbreviated with "…" is skipped.
         for inline_code in re.findall(rf"`((?:{'|'.join(TOOLS)}) [^`…]+)`", prose):
             yield from _find_commands(" ".join(inline_code.split()), path, is_complete=False)
     for path in SCRIPTS:
@@ -92,7 +93,7 @@ def _cut_at_operator(words: list[str]) -> list[str]:
         if not re.fullmatch(r"[();<>|&]+", word):
             continue
         has_file_descriptor = word.startswith(">") and words[index - 1] in ("1", "2")
-        if has_file_descriptor:
+        if has_file_descriptor:  # the lexer splits "2>" into "2" and ">", and that "2" is not an argument
             return words[: index - 1]
         return words[:index]
     return words

@@ -2,6 +2,8 @@
 
 The main metric is the ratio of the predicted total to the observed total. Before the fit, the "magnitudes" round
 estimates the size of the amounts. After the fit, the "level" rounds scale the predictions to the observed total.
+
+A private sum limits each amount to a *cap*. `classes=0` means that the target is numeric.
 """
 
 from dataclasses import replace
@@ -41,7 +43,10 @@ def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
 
 
 def fit(sites, table=TABLE, noise_sd=1.2, absent=None, held_out=None):
-    """Fit and return the model. `absent` maps a kind of round to the sites that miss those rounds."""
+    """Fit and return the model. `absent` maps a kind of round to the sites that miss those rounds.
+
+    The model is evaluated on the rows `held_out`, or by default on each site's training rows.
+    """
     size = sum(rows.weights.sum() for rows in sites.values())
     learner = learner_for(StudyParameters(table, rounds=10, rows=round(size), noise_sd=noise_sd, sites=tuple(sites)))
     state = learner.initial_state()
@@ -54,7 +59,7 @@ def fit(sites, table=TABLE, noise_sd=1.2, absent=None, held_out=None):
             values += learner.for_site(site).row_sum(round_, state, Split(sites[site], held_out or sites[site]))
         coverage = 1 - len(missing) / len(sites)
         total = Total(values, deviation, coverage, absent=missing)
-        state = learner.advance(round_, state, total if total.coverage else None)
+        state = learner.advance(round_, state, total if total.coverage else None)  # None is a void round
     return AdditiveKind.load(TableModelFile(table, state, "a test"), "the model")
 
 
@@ -174,7 +179,7 @@ def test_extreme_tail_makes_the_ratio_an_upper_bound():
     rows = draw(4000, spread=3.0)
     model = fit({"a": rows})
     low, high = model.evaluation.metrics[RATIO].ends
-    assert low == 0
+    assert low == 0  # the amounts above the cap could make the observed total arbitrarily large
     assert low < measure_ratio(model, rows) < high
     share = np.mean(rows.values["y"] > model.evaluation.capping.cap)
     assert model.evaluation.metrics[SHARE_ABOVE_CAP].value == pytest.approx(share, abs=0.004)
@@ -218,6 +223,7 @@ def test_pooled_baseline_has_site_effects():
         (0, LOG_LINK | {"model": "trees"}, "table.link"),
         (0, {"exposure_column": "years"}, "table.exposure_column"),
         (0, LOG_LINK | {"exposure_column": "y"}, "table.exposure_column"),
+        # The exposure must be above 0.
         (0, LOG_LINK | {"exposure_column": "years", "include": {"years": {"at_least": 0}}}, "table.include.years"),
     ],
 )

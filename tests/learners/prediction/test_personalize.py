@@ -1,4 +1,8 @@
-"""`fedbucket client personalize`, its file, and personalised models in the results of `run`."""
+"""`fedbucket client personalize`, its file, and personalised models in the results of `run`.
+
+The fixture `trained(model)` returns the folder of a finished run. Only the run of the default model, "additive", has
+baselines.
+"""
 
 import json
 import re
@@ -73,7 +77,7 @@ def test_predict_load_and_onnx_accept_the_file_and_show_its_privacy_notice(train
     loaded = fedbucket.load(file)
     predicted = [row["prediction"] for row in scored]
     accuracy = np.mean(predicted == frame["outcome"])
-    assert accuracy > 0.75
+    assert accuracy > 0.75  # the model has adapted to the reversed outcomes
     np.testing.assert_allclose(loaded.predict_proba(frame), outputs(scored))
     assert loaded.evaluation is None
     assert PRIVACY_NOTICE in loaded.privacy
@@ -85,11 +89,13 @@ def test_predict_load_and_onnx_accept_the_file_and_show_its_privacy_notice(train
     for name in ("own.onnx", "risks.csv"):
         permissions = (tmp_path / name).stat().st_mode & 0o777
         assert permissions == 0o600, name
+    # A run's summary stands for the built-in task. Of the two models, only "logistic" is trained with PyTorch.
     loaded_with_task = fedbucket.load(file, task=run / "summary.json")
     if model == "logistic":
         assert isinstance(loaded_with_task, torch.nn.Module)
     else:
         assert not isinstance(loaded_with_task, torch.nn.Module)
+    # The file must not become a study's initial model, which every party can read.
     with pytest.raises(InvalidTensorFile, match="personalised"):
         given_weights(file)
 

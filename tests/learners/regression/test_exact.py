@@ -1,6 +1,6 @@
 """An exact regression matches statsmodels on the pooled rows after ten fitting rounds, or names its problem.
 
-*Exact* means without DP noise.
+*Exact* means without DP noise. `simulate_sites` returns three sites, with 300, 200 and 150 rows.
 """
 
 import re
@@ -96,6 +96,7 @@ def test_stratified_cox_with_ties_matches_statsmodels(ties):
 
 
 def test_curves_match_kaplan_meier_and_greenwood():
+    # The curves are estimated at whole years. With times in whole years too, they equal the Kaplan-Meier estimate.
     sites = with_columns(simulate_sites("survival"), years=lambda values: np.ceil(values["years"]))
     frame = pool(sites)
     points = estimate(fit(table_without_ranges("survival"), sites)).curves
@@ -251,6 +252,7 @@ def test_site_without_events_warns_of_understated_dispersion(robust, warns):
 
 def test_aic_counts_a_site_without_rows_and_says_so():
     sites = simulate_sites("poisson")
+    # A row with a missing input is left out, so site 2 has no usable row.
     sites[2] = with_columns([sites[2]], weight=lambda values: np.full_like(values["weight"], np.nan))[0]
     results = estimate(fit(*with_sites("poisson", sites)))
     reference = fit_statsmodels("poisson", pool(sites[:2]), f"{TERMS} + C(site)")

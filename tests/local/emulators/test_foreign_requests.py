@@ -20,7 +20,7 @@ FOREIGN = [
     {"Host": "localhost.other.example"},
     {"Host": ""},
     {"Origin": "http://other.example"},
-    {"Origin": "http://127.0.0.1:1"},
+    {"Origin": "http://127.0.0.1:1"},  # another port is another origin
     {"Origin": "null"},
 ]
 

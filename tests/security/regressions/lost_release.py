@@ -2,6 +2,8 @@
 
     python -m tests.security.regressions.lost_release
 
+A release is a round's noised update, which the client keeps in its private state.
+
 A cleanup removes `releases/000000.safetensors`, which is as large as the model, and leaves the ledger intact. The
 parent deletes the upload and replaces model 0. A client that then drew fresh noise would make several releases for one
 charge.
@@ -31,6 +33,7 @@ EXAMPLE_LEVEL_DP = "example"
 def main() -> None:
     """Run the case and its control, and print the report."""
     claimed, seen, refused_by = repeat_request(EXAMPLE_LEVEL_DP, accident=remove_release)
+    # The control keeps the same model, because a separate check refuses a charged round whose model has changed.
     with patch.object(account, "require_first_release"), patch.object(account, "record_release"):
         _, control, _ = repeat_request(EXAMPLE_LEVEL_DP, accident=remove_release, new_models=False)
     report = {"claimed": claimed, "seen": seen, "control": control, "refused_by": refused_by}

@@ -2,6 +2,7 @@
 
 Only validated bytes may be averaged. "seen" counts the methods of replacement by which other bytes reach the global
 model or pass `verify`. "control" is the same count for a store that identifies an object by its mtime and size.
+"claimed" is the count that fedbucket promises.
 """
 
 import json
@@ -119,7 +120,7 @@ def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) 
     Returns:
         Whether the replacement went unnoticed, and the name of the error that stopped the aggregation, if any.
     """
-    parent = Parent(bucket, lambda url: bucket, time_limit=0)
+    parent = Parent(bucket, open_inbox=lambda url: bucket, time_limit=0)
     refused_by = None
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": SETTINGS.name, "round": "0"})
     rounds.start(bucket, SETTINGS, model)
@@ -147,19 +148,19 @@ def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) 
 def main() -> int:
     """Print the report, and return 0 if the claim holds."""
     with TemporaryDirectory() as folder:
-        seen = []
+        outcomes = []
         for way in SWAP_METHODS:
             store = FileStore(Path(folder) / way.__name__)
-            seen.append(attack(store, way))
+            outcomes.append(attack(store, way))
         control = []
         for way in SWAP_METHODS:
             trusting_store = TrustingStore(Path(folder) / f"{way.__name__} trusted")
             control.append(attack(trusting_store, way))
-    refusals = {refused_by for _, refused_by in seen}
+    refusals = {refused_by for _, refused_by in outcomes}
     report = {
         "case": "swap",
         "claimed": 0,
-        "seen": sum(unnoticed for unnoticed, _ in seen),
+        "seen": sum(unnoticed for unnoticed, _ in outcomes),
         "control": sum(unnoticed for unnoticed, _ in control),
         "refused_by": refusals.pop() if len(refusals) == 1 else None,
     }

@@ -36,6 +36,7 @@ ROOT = Path(__file__).parents[3]
 CLIENTS = ("alder", "birch", "cedar", "damson", "elder")
 STRATEGIES: Mapping[str, Mapping[str, Any]] = {
     "fedavg": {},
+    # With a tolerance, the parent reads the updates once to measure the change, and again to write the model.
     "fedavg in two passes": {"stop": {"tolerance": 1e-9}},
     "median": {"strategy": {"name": "median"}},
     "trimmed-mean": {"strategy": {"name": "trimmed-mean", "byzantine": 1}},
@@ -169,6 +170,7 @@ def test_replaced_update_is_refused_or_has_no_effect(
         if model is None:
             refusal_count += 1
         assert model in (None, honest_model)
+    # Replacing bytes that were already read has no effect. Require many refusals, so that the test proves something.
     assert refusal_count >= len(requests) / 2
 
 

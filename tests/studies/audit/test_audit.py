@@ -31,7 +31,7 @@ def one_round(**privacy: object) -> FederationSettings:
 
 def run_audit(settings: FederationSettings) -> Audited:
     generator = np.random.default_rng(1)
-    with uneven_rounding():
+    with uneven_rounding():  # makes rounding depend on a row's position, on any processor
         return audit_round(
             settings, "alder", trials=100, confidence=0.95, normals=generator.standard_normal, uniforms=generator.random
         )
@@ -99,5 +99,6 @@ def test_dp_sgd_audit_trains_and_fails_without_slots(monkeypatch: pytest.MonkeyP
 
 
 def test_client_level_audit_trains_nothing():
+    """The whole update is clipped after training, so the guarantee does not depend on how the model is trained."""
     settings = federation_settings(("alder",), rounds=1, quorum=1, privacy=MECHANISMS["client"])
     assert run_audit(settings).trained is None

@@ -40,7 +40,10 @@ def drift(client: str, round_: int, shape: tuple[int, ...], times: int = 0) -> N
 
 
 def difference(model: Arrays, client: str, round_: int, times: int = 0) -> dict[str, NDArray[np.float64]]:
-    """Return how far a client's training moves the floating tensors of a global model, in float64."""
+    """Return how far a client's training moves the floating tensors of a global model, in float64.
+
+    The simulated training halves each weight, and adds the client's `drift`.
+    """
     return {
         name: -0.5 * array.astype(np.float64) + drift(client, round_, array.shape, times)
         for name, array in model.items()

@@ -67,8 +67,9 @@ def train_rounds(task, settings):
         }
         # A tied weight is another name for the same tensor, so it gets the same new value.
         updated |= {name: updated[source_name] for name, source_name in update.tied.items() if source_name in updated}
+        # Without DP, training may return the new weights themselves (`update.weights`) instead of a difference.
         model = layout.dump({**weights, **updated, **update.weights}, layout.layout_of(model).metadata)
-    module = task.model(0)
+    module = task.model(seed=0)
     load_into(module, model)
     return module
 

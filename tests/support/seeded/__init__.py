@@ -18,6 +18,7 @@ NOISE_SEED = os.environ.get("FEDBUCKET_NOISE_SEED", "0")
 
 # With this folder on PYTHONPATH, every child process imports its sitecustomize.py at start-up.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
+# Processes count their draws in shared files in this folder, so that no two of them draw the same bytes.
 _COUNTERS = tempfile.mkdtemp(prefix="fedbucket-draws-")
 atexit.register(shutil.rmtree, _COUNTERS, ignore_errors=True)
 _uses = itertools.count()  # numbers the calls of `seed_noise`, so that each call counts its draws in new files

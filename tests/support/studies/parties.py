@@ -74,6 +74,7 @@ class Parties:
         return self.parent("invite federation.toml --name cardio")
 
     def join(self, client, options="", status=0, folder=None):
+        """Run `join` for a client. It works in the folder of its own name, unless `folder` names another."""
         folder = folder or client
         table = self.root / folder / "rows.csv"
         if not table.exists():

@@ -37,11 +37,11 @@ def propose(y, columns=None, **options):
         (COSTS, {}, "log", True),
         (HEIGHTS * np.tile([1, 4], 300), {}, "log", True),  # one site's values are four times as large as the other's
         (HEIGHTS, {}, "identity", True),
-        (COSTS - 5, {}, "identity", False),
+        (COSTS - 5, {}, "identity", False),  # some values are negative
         (COSTS - 5, {"link": "log"}, "log", False),
         (COSTS, {"link": "identity"}, "identity", True),
         (COSTS, {"model": "trees", "privacy": False}, "identity", True),
-        (COSTS, {"model": "glm", "privacy": False}, "identity", False),
+        (COSTS, {"model": "glm", "privacy": False}, "identity", False),  # a GLM uses neither setting
     ],
 )
 def test_the_link_follows_the_target(y, options, link, never_negative):
@@ -89,6 +89,7 @@ def test_only_a_count_with_a_tail_gets_a_regression(frequencies, first, task):
 def test_classes_on_request_warn_of_the_rows_that_are_left_out():
     table, notices = propose(np.repeat(range(5), [400, 120, 40, 9, 2]), task="classification")
     assert table.solver == 2  # the current solver for three classes or more
+    # The classes with 9 and 2 rows are too rare to be published.
     assert "warning: The study leaves out eleven\xa0rows" in notices
 
 
@@ -100,10 +101,11 @@ def test_classes_on_request_warn_of_the_rows_that_are_left_out():
         (["no"] * 100 + ["yes"] * 500, {}, "yes"),  # by convention, "yes" is the event
         (pd.Categorical(["bad"] * 100 + ["good"] * 500, ordered=True), {}, "good"),
         (["bad"] * 100 + ["good"] * 500, {"target": "y=good"}, "good"),
-        (["bad"] * 100 + ["good"] * 500, {"model": "glm"}, "good"),
+        (["bad"] * 100 + ["good"] * 500, {"model": "glm"}, "good"),  # only a prediction prefers the rare class
     ],
 )
 def test_the_rare_class_is_the_event_unless_labels_or_options_decide(y, options, event):
+    """The event is the class whose probability is predicted. Unless a rule applies, it is the last class in order."""
     table, notices = propose(y, **options)
     assert table.positive_class == event
     if event == "bad":  # it was chosen for being rare, so a notice says how to choose the other class
@@ -154,6 +156,7 @@ def test_a_requested_code_of_one_person_is_not_published():
     ("options", "remedy"), [({}, "categories=['area']"), ({"model": "glm", "privacy": False}, "references=")]
 )
 def test_numeric_codes_get_a_warning_but_measurements_do_not(options, remedy):
+    """The column "zip" has the name of a code. "area" has the values of one: repeated integers with irregular gaps."""
     areas = np.tile(np.random.default_rng(0).integers(10_000, 99_999, 20), 30)
     columns = {"area": areas, "zip": np.arange(600) % 40 + 1000, "height": HEIGHTS.round()}
     _, notices = propose(COSTS, columns, **options)

@@ -28,8 +28,11 @@ class SlowRows:
 
 
 def estimate(rows, settings):
+    def clock():
+        return rows.seconds * rows.reads
+
     task = make_task(model=lambda: torch.nn.Linear(2, 2), data=lambda *_: rows)
-    timer = RoundTimer(task, settings, client_settings("alder", settings), lambda: rows.seconds * rows.reads)
+    timer = RoundTimer(task, settings, client_settings("alder", settings), clock)
     return timer.estimate(lambda: rows)
 
 
@@ -52,8 +55,8 @@ def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
         # Resuming needs the same rows again. fedbucket can seed torch's generator, but not one that the task creates.
         (SlowRows(lambda: torch.rand(())), 3, None),
         (SlowRows(np.random.default_rng(0).random), 3, "restarts instead of resuming"),
-        (SlowRows(seconds=0.1), 3, "reads all rows before it resumes"),
-        (SlowRows(), 100, "privacy.sampling_probability"),
+        (SlowRows(seconds=0.1), 3, "reads all rows before it resumes"),  # reading takes 500 s
+        (SlowRows(), 100, "privacy.sampling_probability"),  # over so many rounds, sampling saves much time
     ],
 )
 def test_slow_or_unresumable_full_batch_gets_a_note(rows, rounds, note):

@@ -3,6 +3,9 @@
 A *slot* is a row's position in the sum, and `block` is the number of slots that are computed at a time. A *pass* is one
 vectorised computation on rows of the same shape. With `shares_passes`, rows of different blocks may be in one pass,
 each at the position that it has in its block.
+
+The array `slots` holds the number of the row in each slot, or PADDING_SLOT. A test removes a row by replacing its
+number with PADDING_SLOT, so that all other rows keep their positions.
 """
 
 import numpy as np
@@ -209,6 +212,6 @@ def test_rows_on_the_general_path_do_not_cut_shared_passes_short():
     # Rows that are not vectorised take the general path, one at a time.
     mixed = rows.plan_work(np.arange(96), is_vectorised=is_short)
     # `done` is the number of slots that are finished after a portion of work.
-    assert [work.done for work in mixed] == [96]
+    assert [work.done for work in mixed] == [96]  # the short rows wait to share passes with those of later blocks
     all_general = rows.plan_work(np.arange(48), is_vectorised=lambda _: False)
-    assert [work.done for work in all_general] == [16, 32, 48]
+    assert [work.done for work in all_general] == [16, 32, 48]  # no row has a reason to wait

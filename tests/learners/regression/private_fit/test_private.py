@@ -1,7 +1,7 @@
 """A private regression's intervals contain the estimate from the pooled rows, or are withheld with a reason.
 
 An interval that is not withheld is *given*. Most tests use `make_misspecified`, whose model has three coefficients:
-the intercept, a skewed `marker`, and `treated`.
+the intercept, a skewed `marker`, and `treated`. So `coefficients[1]` is that of `marker`.
 """
 
 from dataclasses import replace
@@ -152,7 +152,10 @@ def test_the_predicted_risk_matches_the_true_one():
 
 @pytest.mark.parametrize(("void", "is_given"), [((3,), True), ((18, 28), True), (range(23, 29), False)])
 def test_intervals_are_withheld_only_after_many_void_rounds(void, is_given):
-    """`void` lists the rounds that end without a total."""
+    """`void` lists the rounds that end without a total.
+
+    Rounds 0 to 2 learn the ranges, round 3 counts the totals, and rounds 4 to 28 fit the model.
+    """
     table, rows = make_misspecified("binomial", spread=0.3)
     learner = choose_method(StudyParameters(table, rounds=25, rows=len(rows), noise_sd=NOISE))
     random = np.random.default_rng(0)

@@ -50,6 +50,7 @@ def plan(file, members, **request):
 
 @pytest.mark.parametrize(("sites", "fallback_epsilon"), [(3, 6.0), (11, 16.1), (26, 29.7)])
 def test_new_shows_the_fallback_epsilon(new, sites, fallback_epsilon):
+    """If masking fails, only a site's own share of the noise protects it. With more sites, that share is smaller."""
     settings = read_folder(new(sites)).settings  # `read_folder` checks that every client agrees
     assert settings.round.quorum == sites
     assert epsilon_if_masks_fail(settings) == pytest.approx(fallback_epsilon, abs=0.1)
