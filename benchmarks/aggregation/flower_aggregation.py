@@ -69,6 +69,7 @@ def flower_arrayrecords(task: Task) -> Prepared:
     def by_layer(records: list[Any], reduce: Callable[[Any], Any]) -> Any:
         # This is the loop in `aggregate_train` of FedMedian and FedTrimmedAvg, without the message handling.
         names = list(records[0]["arrays"])
+        # Each `pop` frees arrays as soon as they have been used.
         layers = {}
         for name in names:
             layers[name] = [record["arrays"].pop(name).numpy() for record in records]

@@ -35,6 +35,7 @@ def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
 
     def encode_update(client: int, arrays: dict[str, Vector], num_examples: int) -> tuple[bytes, list[bytes]]:
         arrays_in_message = {} if downloads else arrays
+        # NVFlare weights an update by its number of steps, so that field carries the number of examples.
         shareable = DXO(
             DataKind.WEIGHTS, data=arrays_in_message, meta={MetaKey.NUM_STEPS_CURRENT_ROUND: num_examples}
         ).to_shareable()

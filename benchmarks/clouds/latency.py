@@ -31,6 +31,7 @@ def measure_checkout(checkout: Path, case: Case) -> dict[str, Any]:
     """Measure one case with the fedbucket package in `checkout`. The benchmark's code and libraries stay the same."""
     with TemporaryDirectory() as folder:
         scratch = Path(folder)
+        # The child process imports from this folder: the package of `checkout`, and the benchmarks of this checkout.
         (scratch / "fedbucket").symlink_to(checkout.resolve() / "fedbucket")
         (scratch / "benchmarks").symlink_to(_CHECKOUT / "benchmarks")
         environment = os.environ | {"PYTHONPATH": folder, "OMP_NUM_THREADS": "1"}

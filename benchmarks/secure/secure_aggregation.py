@@ -98,7 +98,12 @@ def accuracy_rows(epsilons: tuple[float, ...], seeds: int) -> list[dict[str, Any
 
 
 def _measure(data: str, partition: Partition, epsilons: tuple[float, ...], accuracies: Accuracies) -> None:
-    """Append the results of one seed to `accuracies`. `partition` holds the data set, divided among the clients."""
+    """Append the results of one seed to `accuracies`.
+
+    Args:
+        data: the data set's name.
+        partition: the data set, divided among the clients. Its `federated` runs a study and returns the test accuracy.
+    """
     noiseless = partition.federated(partition.settings(epsilon=None))
     for epsilon in epsilons:
         local = partition.federated(partition.settings(epsilon))
@@ -134,7 +139,7 @@ def _conditions(seeds: int) -> dict[str, Any]:
         "cores": os.cpu_count(),
         "python": platform.python_version(),
         "torch": version("torch"),
-        "flower": FLOWER[0],
+        "flower": FLOWER[0],  # the pinned requirement, "flwr==VERSION"
         "cost": "processor seconds, one thread, float32",
     }
 

@@ -56,11 +56,11 @@ def measure(seed: int) -> Iterator[Row]:
     for lender, (train, held_out) in splits.items():
         models["alone"] = _train_baseline(lenders, task, [train], seed)
         for test_name, test in {"all": all_test_sets, "own": [held_out]}.items():
-            scores = {way: evaluate(task, model, _dataset(test), "cpu") for way, model in models.items()}
+            scores = {method: evaluate(task, model, _dataset(test), "cpu") for method, model in models.items()}
             scores["majority class"] = {"auc": 0.5, "accuracy": _majority_accuracy(train, test)}
             for metric in ("auc", "accuracy"):
                 labels = {"lender": lender, "on": test_name, "of": metric, "trained": len(train)}
-                yield labels | {way: scores[way][metric] for way in METHODS}
+                yield labels | {method: scores[method][metric] for method in METHODS}
 
 
 def _load_task(table: Table | None) -> Task:
@@ -86,12 +86,12 @@ def _train_federated(seed: int, training_sets: dict[str, Data]) -> dict[str, Mod
         write_data(Path(folder), training_sets)
         data = {lender: f"{folder}/{lender}.npz" for lender in training_sets}
         variants = {"federated, noise": changes, "federated, no noise": changes | {"privacy": {"mechanism": "none"}}}
-        for way, variant in variants.items():
+        for method, variant in variants.items():
             settings = read_federation(EXAMPLE, variant)
             task = _load_task(settings.table)
-            models[way] = task.model(0)
+            models[method] = task.model(seed=0)  # its weights are replaced below
             final_weights = run(settings, task, data)[-1]
-            load_into(models[way], final_weights)
+            load_into(models[method], final_weights)
     return models
 
 

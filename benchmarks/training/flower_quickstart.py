@@ -125,7 +125,7 @@ def main() -> None:
     run = fedbucket.open("quickstart")
     test_loader = DataLoader(Rows(slice(TRAINED, None), apply_transforms), batch_size=64)
     accuracies = {}
-    _, accuracies["fedbucket"] = test(run.model(), test_loader, "cpu")
+    _loss, accuracies["fedbucket"] = test(run.model(), test_loader, "cpu")
     server = ServerApp()
     client = ClientApp()
 
@@ -147,7 +147,7 @@ def main() -> None:
         )
         model = Net()
         model.load_state_dict(final_result.arrays.to_torch_state_dict())
-        _, accuracies["flower"] = test(model, test_loader, "cpu")
+        _loss, accuracies["flower"] = test(model, test_loader, "cpu")
 
     run_simulation(server, client, CLIENTS, backend_config={"client_resources": {"num_cpus": 1, "num_gpus": 0.0}})
     print(json.dumps(accuracies))

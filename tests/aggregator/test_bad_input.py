@@ -50,18 +50,18 @@ def test_only_valid_uploads_are_accepted(data: bytes):
         stores.append(CountingStore(store))
         return stores[-1]
 
-    federation.watch = count_reads
+    federation.watch = count_reads  # wraps each store that the parent gets
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     receipt = federation.receipt("birch", 0)
     assert receipt is not None
-    assert receipt.detail is None or len(receipt.detail) <= 300
+    assert receipt.detail is None or len(receipt.detail) <= 300  # limits the client's text that a receipt repeats
     is_accepted = receipt.outcome == "accepted"
     assert is_accepted == is_valid_update(data)
     bytes_requested = sum(store.asked for store in stores)
     assert bytes_requested <= 4 * (len(data) + MODEL_HEADER)
 
 
-@pytest.mark.parametrize("length", [100_000_000, 100_000_001])
+@pytest.mark.parametrize("length", [100_000_000, 100_000_001])  # at and above the header limit of safetensors
 @pytest.mark.parametrize(("elements", "code"), [(3, "too-large"), (2**25, "not-safetensors")])
 def test_huge_header_is_refused_unread(length: int, elements: int, code: str):
     """A 100 MB upload is too large for a model of 3 weights. For 2²⁵ weights (134 MB), only its header is too long."""
@@ -117,7 +117,7 @@ def is_valid_update(data: bytes) -> bool:
         floating = [array.astype(np.float64) for array in arrays.values() if array.dtype.kind == "f"]
     if len(floating) != len(arrays):
         return False
-    return all(np.all(np.abs(array) <= largest) for array in floating)
+    return all(np.all(np.abs(array) <= largest) for array in floating)  # also false for NaN
 
 
 def _header_bytes(data: bytes) -> bytes:
@@ -136,7 +136,7 @@ def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _metadata_fits(data: bytes) -> bool:
     header = json.loads(_header_bytes(data))
     metadata = header.get("__metadata__", {})
-    if "metrics" in metadata:
+    if "metrics" in metadata:  # this federation has not agreed to share metrics
         return False
     return all(metadata.get(name) == value for name, value in METADATA.items())
 

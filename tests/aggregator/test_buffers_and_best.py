@@ -56,6 +56,7 @@ def test_restart_keeps_a_first_model_without_buffers():
     [([0.1, 0.7, 0.6, 0.7, 0.9], 1), ([0.5, 0.4, 0.8, 0.9, 0.3], 3), ([0.1, 0.2, 0.3, 0.4, 0.5], None)],
 )
 def test_best_model_is_recorded_unless_it_is_the_last(accuracies, best):
+    """The run stops after two rounds without an improvement, so the first case never reaches its accuracy of 0.9."""
     settings = federation_settings(rounds=5, metrics={"share": "open"}, stop={"patience": 2})
     federation = Federation(settings, metrics=lambda _, round_: {"accuracy": accuracies[round_]}).run()
     record = find(federation.parent_bucket, str(keys.Best("orchard")), Best)

@@ -5,7 +5,7 @@ its noise, and τ² is the heterogeneity of the clients' data. Weights are integ
 The three test clients have 100, 50 and 7 examples.
 
 `weights` estimates τ² from the updates' norms, from the norm of their mean (`moved`), and from the model's size
-(`elements`).
+(`elements`). If all these norms are equal, the updates are identical, and τ² is 0.
 """
 
 from functools import partial
@@ -53,14 +53,14 @@ def test_noise_matches_the_clients_mechanism(case: dict[str, Any], client: str):
     settings = settings_of(**case)
     mechanism = mechanism_of(settings, client)
     assert isinstance(mechanism, OrnsteinUhlenbeckMechanism)
-    assert noise_sd(settings, EXAMPLES[client]) == pytest.approx(mechanism.noise_sd(10), rel=1e-6)
+    assert noise_sd(settings, EXAMPLES[client]) == pytest.approx(mechanism.noise_sd(dimension=10), rel=1e-6)
 
 
 def test_noise_matches_after_several_local_steps():
     settings = settings_of(PER_EXAMPLE, train={"learning_rate": 0.25, "local_epochs": 3})
     mechanism = mechanism_of(settings, "birch")
     assert isinstance(mechanism, OrnsteinUhlenbeckMechanism)
-    assert noise_sd(settings, EXAMPLES["birch"]) == pytest.approx(mechanism.noise_sd(10), rel=1e-6)
+    assert noise_sd(settings, EXAMPLES["birch"]) == pytest.approx(mechanism.noise_sd(dimension=10), rel=1e-6)
 
 
 def stored_update(client: str, norm: float) -> StoredUpdate:
@@ -87,6 +87,7 @@ def test_weights_are_linear_when_heterogeneity_dominates():
 
 
 def test_client_level_dp_gives_equal_weights():
+    """With the unit "client", s does not depend on n. Without heterogeneity, neither does w."""
     members = [stored_update(client, 1.0) for client in CLIENTS]
     assert weights(settings_of(PRIVATE), members, moved=1.0, elements=10) == [FULL_WEIGHT] * 3
 

@@ -47,8 +47,8 @@ def test_rounds_avoid_full_listings_of_the_parent_bucket(requests, prefix):
 
 def test_a_polling_client_lists_all_models_only_once():
     federation = start_private_federation(rounds=4)
-    participation = Participation(federation.client("alder"), alone=True)
+    participation = Participation(federation.client("alder"), alone=True)  # the client's only process
     participation.poll()
     federation.requests.clear()
-    assert participation.poll()
+    assert participation.poll()  # true if nothing failed
     assert f"list {keys.models('orchard')}" not in [call for _, call in federation.requests]

@@ -1,4 +1,8 @@
-"""`verify` detects a parent that breaks the rules of a round, even if its model matches its cohort."""
+"""`verify` detects a parent that breaks the rules of a round, even if its model matches its cohort.
+
+A cohort is the parent's record of the updates that a round averages. `verify` gives a verdict for each round, of which
+there are three by default, and one more if something is wrong with the end of the run.
+"""
 
 from collections.abc import Callable
 
@@ -106,7 +110,7 @@ def verify_forged_receipt(federation: Federation, outcome: str) -> list[Verdict]
     code = RejectionCode.NORM if outcome == "rejected" else None
     forged_receipt = receipt.model_copy(update={"outcome": outcome, "update": None, "code": code})
     federation.parent_bucket.replace(key, forged_receipt.to_bytes())
-    if code:
+    if outcome == "rejected":
         cohort_fields = {"rejected": {"cedar": code}}
     else:
         cohort_fields = {"withdrawn": ("cedar",)}
@@ -140,6 +144,7 @@ def test_lost_models_of_a_finished_run_are_detected(lost_models: tuple[int, ...]
 def test_lost_model_of_an_unfinished_run_is_detected() -> None:
     federation = Federation().start()
     federation.deliver_until(keys.Model("orchard", 3))
+    # If only model 3 were lost, round 2 would merely look unfinished. But its records prove that model 2 existed.
     for key in (keys.Model("orchard", 3), keys.Model("orchard", 2)):
         federation.parent_bucket.remove(str(key))
     last = list(verify(federation.parent_bucket, "orchard"))[-1]

@@ -10,7 +10,7 @@ def test_each_site_is_scored_on_test_images_in_its_own_class_mix():
     sites, test = demo.partition_data(0)
     assert len(sites) == 20
     site_sizes = [len(site) for site in sites.values()]
-    assert round(np.mean(site_sizes)) == 67
+    assert round(np.mean(site_sizes)) == 67  # three quarters of the 1,797 digits, divided among 20 sites
     for site in sites.values():
         held_out = demo.match_class_mix(test, site)
         site_shares = np.bincount(site.targets, minlength=10) / len(site)

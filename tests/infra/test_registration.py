@@ -44,6 +44,7 @@ def test_a_missing_function_fails_with_the_hosts_error(tmp_path, listed, missing
 
 @pytest.mark.parametrize(("refusal", "attempts"), [("ServiceUnavailable", 20), ("AuthorizationFailed", 1)])
 def test_refused_sync_fails(tmp_path, refusal, attempts):
+    """The script makes up to 20 attempts, but stops at once for a missing permission, which waiting cannot fix."""
     process, syncs = register(tmp_path, refusal=refusal)
     assert process.returncode == 1
     assert refusal in process.stderr

@@ -33,7 +33,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, bytes]:
     settings = folder / "clinic" / "federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {ROUNDS}"))
     (folder / "clinic" / "local.toml").write_text("baselines = false\n")
-    mask(settings, colluding=0)
+    mask(settings, colluding=0)  # edits the study's files to turn on secure aggregation
     return folder, run_to_end(folder, "undisturbed")
 
 

@@ -1,4 +1,9 @@
-"""Rules of the architecture: allowed imports, declared dependencies, and the hierarchy of exceptions."""
+"""Rules of the architecture: allowed imports, declared dependencies, and the hierarchy of exceptions.
+
+`imports()` has an entry for each import in the repository. An entry's `path` is the importing file, and `lazy` marks an
+import inside a function. `top` is the imported library or subpackage: "torch" for `torch.nn`, but "client" for
+`fedbucket.client.privacy`.
+"""
 
 from __future__ import annotations
 
@@ -107,6 +112,7 @@ def test_every_folder_of_an_installed_package_is_a_package() -> None:
 
 
 def test_uninstalled_folders_are_imported_only_from_later_ones():
+    """`UNINSTALLED` orders the folders that pip omits. For example, tests may import benchmarks, but not vice versa."""
     ranks = {folder: rank for rank, folder in enumerate(UNINSTALLED)}
     candidates = [entry for entry in imports() if entry.top in ranks]
     assert candidates
@@ -119,6 +125,7 @@ def test_uninstalled_folders_are_imported_only_from_later_ones():
     assert upward == []
 
 
+# The values of KINDS have the form "trees.kind:TreesKind", and start with a folder of fedbucket/learners.
 KIND_FOLDERS = {name.partition(".")[0] for name in KINDS.values()}
 # Modules that serve only one kind of model, with that kind's folder.
 FOR_ONE_KIND = {
@@ -214,7 +221,7 @@ def test_subpackages_are_imported_by_full_name() -> None:
     bare = []
     for entry in imports():
         root_package, *_ = entry.module.split(".")
-        if root_package in INSTALLED:
+        if root_package in INSTALLED:  # the names directly below fedbucket, such as "client"
             bare.append(str(entry))
     assert bare == []
 
@@ -359,6 +366,7 @@ def test_every_dependency_has_a_pin_that_it_allows() -> None:
 
 # The modules that each extra of pyproject.toml (a "role") must make importable. The role "" is a plain installation.
 # A module belongs to the role with the longest matching prefix.
+# A role without modules is listed because its libraries may be imported lazily.
 ROLES: dict[str, tuple[str, ...]] = {
     "": (
         "fedbucket",

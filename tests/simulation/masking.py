@@ -37,8 +37,8 @@ class Masked:
 
     Attributes:
         at: when the update was masked, as the number of store calls so far.
-        difference: the change of the weights, including any noise.
-        steps: the difference times the client's weight, in multiples of the fixed-point step size, by tensor.
+        difference: the change of the weights. Under DP, it includes the noise and is multiplied by the client's weight.
+        steps: the change times the client's weight, in multiples of the fixed-point step size, by tensor.
         by_hand: whether the update comes from another tool, and not from the client's functions.
     """
 

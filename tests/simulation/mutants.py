@@ -2,6 +2,9 @@
 
 A mutant replaces text in a function's source, compiles the result, and swaps it in for the function's code. In the
 lists below, each edit is a tuple of ("module:function", old text, new text).
+
+The new text runs with the globals of the edited module, so it uses `__import__` or a local import for anything else.
+Where two checks guard against the same bug, the mutant has an edit for each.
 """
 
 import inspect
@@ -116,7 +119,7 @@ made = masks(full_difference, model, metadata)
 _SECURE_AGGREGATION_MUTANTS = (
     _mutant(
         "a client reveals shares for a second cohort",
-        (f"{_UNMASK}:answer", "!= decision:", "is None:"),
+        (f"{_UNMASK}:answer", "!= decision:", "is None:"),  # the recorded decision is never None
         (f"{_LEDGER}.note_unmasked", "if recorded != cohort_sha256:", "if False:"),
     ),
     _mutant(
@@ -240,6 +243,7 @@ MUTANTS = (
         ("fedbucket.protocol.stores.memory:MemoryStore.create", "if check_key(key) in self._objects:", "if False:"),
     ),
     _mutant(
+        # The cohort lists the updates to average. It is frozen by storing it, and only the first writer succeeds.
         "the cohort is averaged before it is frozen",
         (
             f"{_PARENT}:_freeze",
@@ -254,6 +258,7 @@ MUTANTS = (
             "cohort = frozen.record",
             "cohort = frozen.record\n"
             "    again = close(settings, round_, participants(parent.store, settings, round_), "
+            # At an age of 1e9 seconds, every deadline of the round has passed.
             "_read_receipts(parent, settings, round_), 1e9, event_id)\n"
             "    cohort = cohort if cohort.void else cohort.model_copy(update={'members': again.members})",
         ),
@@ -376,7 +381,7 @@ MUTANTS = (
             f"{_RELEASE}:_read_model",
             "model = parent.read(key, limit=ANY_SIZE)",
             "model = parent.read(str(keys.Model(federation, max(0, round_ - 1))), limit=ANY_SIZE)\n"
-            "    model_sha256 = None",
+            "    model_sha256 = None",  # skips the comparison with the ticket's digest
         ),
     ),
     _mutant(

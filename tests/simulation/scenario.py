@@ -148,6 +148,7 @@ def _settings(
     if not masked:
         return federation_settings(clients, rounds, quorum_size, inboxes, **sections)
 
+    # The threshold is the number of clients that can unmask a sum. A majority ensures that only one cohort gets enough.
     sections["secure_aggregation"] = {"colluding": 0, "threshold": len(clients) // 2 + 1, "unmask_deadline": DEADLINE}
     if private:
         sections["strategy"] = {"name": "fedavg", "weights": "uniform"}
@@ -157,6 +158,7 @@ def _settings(
 @lru_cache(maxsize=4096)
 def _own_settings(settings: FederationSettings, client: str, agrees: bool, rounds_paid: int) -> ClientSettings:
     pinned = {} if agrees else {"settings_sha256": "0" * 64}
+    # The variable is never read: the simulation hands each client its key directly.
     key = {"key": "env:KEY"} if settings.secure_aggregation else {}
     site_settings = client_settings(client, settings, **pinned, **key)
     if site_settings.budget is None:
@@ -173,5 +175,5 @@ def _epsilon_of_rounds(settings: FederationSettings, client: str, rounds: int) -
     """Return the ε that `rounds` rounds cost the client, but at least `_SMALLEST_BUDGET`."""
     mechanism = mechanism_of(settings, client)
     assert mechanism is not None
-    multipliers = [event.noise_multiplier for event in mechanism.events] * max(rounds, 0)
+    multipliers = [event.noise_multiplier for event in mechanism.events] * rounds
     return max(epsilon_of(multipliers, mechanism.privacy.delta), _SMALLEST_BUDGET)

@@ -59,14 +59,14 @@ def test_earlier_studies_add_no_requests_to_a_round():
 def test_a_backup_without_another_study_is_detected():
     consortium = WarmConsortium()
     ticket = consortium.open_second_round("long")
-    consortium.events.clear()
+    consortium.events.clear()  # the study "long" waits until `ticket` is delivered below
     state = consortium.states["alder"]
     backup = contents(state)
     other = consortium.start("other", rounds=1)
     consortium.approve(other)
     for name in other.roster:
         relay.prepare_study(consortium.member(name), other.name)
-    consortium.deliver_until()
+    consortium.deliver_until()  # without a key, this delivers all events
     assert consortium.charged_rounds(other)["alder"] == [0]
 
     # Restore the backup, which lacks the other study's charge.
@@ -74,7 +74,7 @@ def test_a_backup_without_another_study_is_detected():
         state.remove(key)
     with pytest.raises(LedgerError, match="privacy restore"):
         consortium.deliver(ticket)
-    assert len(consortium.ledger("alder").chain().charges) == 1
+    assert len(consortium.ledger("alder").chain().charges) == 1  # only round 0 of "long"
 
 
 def test_a_withdrawal_during_training_stops_the_release():
@@ -89,5 +89,5 @@ def test_a_withdrawal_during_training_stops_the_release():
 
     client = replace(member.client, learn=learn, known_entries=member.client.entries)  # keep the cached ledger
     relay.handle(replace(member, client=client), ticket)
-    assert exists(consortium.states["alder"], str(keys.Attempt(study, 1, 0)))
+    assert exists(consortium.states["alder"], str(keys.Attempt(study, 1, 0)))  # training for round 1 did start
     assert not exists(consortium.states["alder"], str(keys.Release(study, 1)))

@@ -1,4 +1,8 @@
-"""Calibration: a federation spends the agreed ε, and neighbouring data sets stay within the sensitivity."""
+"""Calibration: a federation spends the agreed ε, and neighbouring data sets stay within the sensitivity.
+
+`PRIVATE` is the Ornstein-Uhlenbeck mechanism with the unit "client". A federation has three rounds by default. A
+mechanism's `events` are the noisy releases of one round: that of the weights (`event`), and that of any noised metric.
+"""
 
 import math
 from typing import Any
@@ -90,6 +94,7 @@ def test_noisier_metric_leaves_more_budget_for_weights():
 
 
 def test_metric_that_uses_the_whole_budget_is_refused():
+    """A release with the multiplier `without_metric` in every round spends the whole budget. Less noise costs more."""
     without_metric = make_mechanism(PER_EXAMPLE).event.noise_multiplier
     for multiplier in (without_metric, 0.9 * without_metric):
         metrics = {"share": "noised", "noise_multiplier": multiplier}
@@ -98,7 +103,7 @@ def test_metric_that_uses_the_whole_budget_is_refused():
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("epochs", "steps"), [(1, 2), (3, 6)])
+@pytest.mark.parametrize(("epochs", "steps"), [(1, 2), (3, 6)])  # an epoch has two steps, as each samples half the rows
 def test_dp_sgd_spends_nearly_what_was_agreed(epochs: int, steps: int):
     total_steps = 6
     mechanism = make_mechanism(DP_SGD, rounds=total_steps // steps, train={"local_epochs": epochs})
@@ -119,6 +124,7 @@ def test_dp_sgd_without_sampling_is_gaussian():
 def test_dp_sgd_steps_follow_from_epochs_and_rate(
     monkeypatch: pytest.MonkeyPatch, rate: float, epochs: int, steps: int
 ):
+    """A round has round(epochs / rate) steps. Python rounds 2.5 to 2."""
     calibrations = []
 
     def calibrate(*arguments):
@@ -252,7 +258,7 @@ def test_convexity_requires_the_default_loss():
 
 Rows = tuple[torch.Tensor, torch.Tensor]
 DECLARED = 6  # the number of examples that the site declares
-MAX_GRADIENT_NORM = 2.0  # of one row, as derived in test_the_bound_of_one_step_is_reached
+MAX_GRADIENT_NORM = 2.0  # of one row, as derived in test_one_step_sensitivity_bound_is_tight
 LEARNING_RATE = 2.0  # the largest learning rate that is allowed
 STEPS = 12
 
@@ -353,6 +359,7 @@ def test_a_frozen_bias_is_not_released_and_so_gets_no_noise(generator: np.random
 
 @pytest.mark.parametrize("row", [[1.0, 0.0], [0.7, 0.7]], ids=["finite", "beyond float64"])
 def test_overflowing_weights_are_refused_for_any_rows(row: list[float]):
+    """Only the second row's output overflows. A refusal that depended on the rows would reveal something about them."""
     model = nn.Linear(2, 3, dtype=torch.float64)
     with torch.no_grad():
         model.weight[0] = 1.7e308

@@ -18,11 +18,12 @@ from tests.support.patience import WAIT_TIMEOUT
 @pytest.mark.lengthy
 def test_two_ranks_submit_what_one_process_would_train(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    train.main(tmp_path / "first.npz")
+    train.main(tmp_path / "first.npz")  # given an .npz path, the script only writes the initial weights
     with np.load(tmp_path / "first.npz") as initial:
         federation = Federation(tmp_path, initial=dict(initial))
+    # Train north's first round in this process, as the reference for north's upload under torchrun.
     model = train.build_model()
-    model.load_state_dict(next(federation.connect().rounds()).state_dict())
+    model.load_state_dict(next(federation.connect("north").rounds()).state_dict())
     train.train(model, train.read_rows("north"))
     torchrun = [
         "torch.distributed.run",
@@ -30,7 +31,7 @@ def test_two_ranks_submit_what_one_process_would_train(tmp_path, monkeypatch):
         "--master-addr=127.0.0.1",
         f"--master-port={free_port()}",
     ]
-    command = [sys.executable, "-m", *torchrun, train.__file__, federation.file()]
+    command = [sys.executable, "-m", *torchrun, train.__file__, federation.file("north")]
     with ThreadPoolExecutor() as pool:
         ranks = pool.submit(subprocess.run, command, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
         for client in ("south", "west"):

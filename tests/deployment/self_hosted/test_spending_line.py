@@ -41,7 +41,7 @@ class Site:
             learn=lambda assignment: replace(client.learn(assignment), metrics=self.metrics),
         )
         self.budget = client.settings.budget
-        self.participation = Participation(self.client, alone=True)
+        self.participation = Participation(self.client, alone=True)  # the client's only process
         self.federation.train("birch")
 
     def upload(self):
@@ -56,7 +56,7 @@ class Site:
     def release_elsewhere(self, name, round_=0, event=EVENT, held_out=False, **metadata):
         """Charge and store a release of the study `name`, as another process of the same site would."""
         if isinstance(event, SampledSteps):
-            mechanism = "ornstein-uhlenbeck"
+            mechanism = "ornstein-uhlenbeck"  # the only mechanism whose sampled steps can share their noise
         else:
             mechanism = "test"
         spending = Spending(name, sha256(name.encode()), round_, mechanism, (event,), held_out=held_out)
@@ -64,6 +64,7 @@ class Site:
         self.state.create(str(keys.Release(name, round_)), layout.dump(FIRST, {ENTRY: charge} | metadata))
 
     def copy_settings(self, name, **sections):
+        """Store the copy of a study's settings that a consortium's member keeps. `name` is "CONSORTIUM.STUDY"."""
         self.state.create(str(keys.Settings(name)), agreed_settings("example", **sections).to_bytes())
 
     def read_events(self):
@@ -112,8 +113,10 @@ def test_figures_include_the_shared_noise_of_another_process(site, event):
 
 def test_caveats_that_arise_between_uploads_are_logged(site):
     assert "no ε covers" not in site.upload()
+    # Two studies without DP: one is known from a note, and one only from a release without a charge.
     record_without_dp(site.state, "data", site.federation.settings.model_copy(update={"name": "plain"}))
     site.state.create(str(keys.Release("unrecorded", 0)), layout.dump(FIRST, {}))
+    # Two studies with noiseless metrics: one is known from its release's header, and one from its settings.
     site.release_elsewhere("meadow", metrics="{}")
     site.copy_settings("valley.open", metrics={"share": "open"})
     site.release_elsewhere("valley.open")

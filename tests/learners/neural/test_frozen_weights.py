@@ -1,4 +1,7 @@
-"""Frozen weights (the *base*) are not exchanged, and a party with different frozen weights is refused."""
+"""Frozen weights (the *base*) are not exchanged, and a party with different frozen weights is refused.
+
+`task(folder, source)` writes or overwrites folder/task.py, and loads it. An *adapter* holds only the trainable weights.
+"""
 
 from pathlib import Path
 
@@ -97,6 +100,7 @@ def test_parent_cannot_replace_frozen_weights(tmp_path: Path):
 
 
 def test_random_frozen_weights_are_exchanged(tmp_path: Path):
+    """Each party would draw different values for such weights, so they cannot be part of the base."""
     first = initial_model(task(tmp_path, RANDOM_FROZEN_LAYER), federation_settings())
     assert set(layout.load(first)) == {"0.weight", "0.bias", "1.weight", "1.bias"}
     assert BASE not in layout.layout_of(first).metadata
@@ -115,7 +119,7 @@ def test_an_adapter_starts_a_federation_on_its_own_base_only(tmp_path: Path):
 def test_full_initial_model_must_match_the_base(tmp_path: Path):
     file = tmp_path / "whole.safetensors"
     settings = federation_settings()
-    whole = task(tmp_path, frozen_encoder_source()).model(7).state_dict()
+    whole = task(tmp_path, frozen_encoder_source()).model(seed=7).state_dict()
     arrays = {name: tensor.numpy() for name, tensor in whole.items()}
     file.write_bytes(layout.dump(arrays, {}))
     first_weights = layout.load(first_model(tmp_path / "task.py", settings, file))

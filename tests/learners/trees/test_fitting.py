@@ -51,7 +51,7 @@ def test_model_is_independent_of_the_split_into_sites(classes):
     order = np.argsort(rows.values["a"])
     _, whole = fit(table, [rows], rounds=8)
     _, divided = fit(table, [rows.take(part) for part in np.split(order, [1, 8, 500])], rounds=8)
-    assert whole["model.gains"].any()
+    assert whole["model.gains"].any()  # some tree has a split
     differing = {name for name in whole if whole[name].tobytes() != divided[name].tobytes()}
     assert differing == set()
 
@@ -88,12 +88,14 @@ def test_early_stopping_ends_a_fit_to_noise():
     rows = columns_of(x=random.normal(size=400), y=random.integers(2, size=400))
     held_out = columns_of(x=random.normal(size=400), y=random.integers(2, size=400))
     _, state = fit(tree_table(2, {"x": NUMERIC}), [rows], rounds=8, held_out=[held_out])
+    # Each fitting round is one boosting step. Early stopping discards the steps after the best held-out loss.
     assert state["model.kept_steps"][0] <= 2
     assert state["model.fitted_rounds"][0] > 2
 
 
 @pytest.mark.parametrize("void", [1, 2, 4])
 def test_a_void_round_and_an_absent_site_cost_little(void):
+    """All sites miss the round with the number `void`, which therefore ends without a total."""
     table = tree_table()
     sites = [generate(500, seed=seed) for seed in range(3)]
     test = generate(3000, seed=9)
@@ -175,7 +177,7 @@ def test_any_state_gives_finite_sums_and_the_row_count(classes, scale):
         assert total.shape == (planned.size,)
         assert np.isfinite(total).all()
         if planned.kind == "fit":
-            assert total[0] == len(rows)
+            assert total[0] == len(rows)  # a fitting round's sum starts with the row count
 
 
 def test_a_model_with_other_tensors_is_refused():

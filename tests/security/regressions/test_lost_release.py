@@ -81,6 +81,8 @@ def answered(request: pytest.FixtureRequest) -> PrivateFederation:
     """A federation in which alder has released two rounds, and whose parent has lost the second answer.
 
     "digest missing" means that the ledger lacks that release's digest, because of a crash or a truncation.
+
+    Entry 0 opens the ledger. Each round then adds two entries: its charge, and the digest of its release.
     """
     federation = PrivateFederation(agreed_settings("example", rounds=3))
     federation.start()
@@ -118,6 +120,7 @@ def test_stored_release_is_uploaded_again_unchanged(answered: PrivateFederation)
     uploads = answered.uploads()
     charges = answered.charges()
     answered.train(round_=1)
+    # `uploads` has the set of digests ever sent for each key, so sending the same bytes again leaves it unchanged.
     assert answered.uploads() == uploads
     assert answered.charges() == charges
     assert answered.learners["alder"].calls == [0, 1]  # each round was trained only once
@@ -152,12 +155,12 @@ def test_legacy_charge_allows_only_its_stored_release() -> None:
     state = federation.states["alder"]
     assert mechanism is not None
     legacy_spending = Spending("orchard", federation.settings.sha256, 0, "ornstein-uhlenbeck", mechanism.events)
-    entry = Ledger(state, "data").charge(federation.client("alder").settings.budget, legacy_spending)
+    charge_digest = Ledger(state, "data").charge(federation.client("alder").settings.budget, legacy_spending)
     with pytest.raises(LedgerError, match="is lost, but the privacy ledger has charged it"):
         federation.train()
     assert federation.uploads() == {}
-    release = layout.dump(FIRST, {ENTRY: entry})
+    release = layout.dump(FIRST, {ENTRY: charge_digest})
     state.create(RELEASE, release)
     federation.train()
     assert federation.parent_bucket.read(UPDATE) == release
-    assert Ledger(state, "data").chain().released == {entry: sha256(release)}
+    assert Ledger(state, "data").chain().released == {charge_digest: sha256(release)}

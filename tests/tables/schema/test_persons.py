@@ -80,6 +80,7 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
     assert (largest_moves <= 1).all()
     # Some of the eight persons are trained on and others are held out, so the sum of every round must have moved.
     assert (largest_moves > 0.3).all()
+    # Control, on the last person's file: without `per_person`, a person's rows no longer share a total weight of 1.
     unweighted_with = learner.row_sum(0, states[0], read_split(file, settings.table))
     unweighted_without = learner.row_sum(0, states[0], read_split(tmp_path / "without.csv", settings.table))
     if count > 1:
@@ -96,7 +97,7 @@ def test_persons_are_held_out_whole_and_anonymous_rows_dropped(tmp_path):
     trained, held_out = (set(side.values["age"]) for side in split)
     assert trained | held_out == set(range(500))
     assert not trained & held_out
-    assert split.held_out.weights.sum() == pytest.approx(len(held_out))
+    assert split.held_out.weights.sum() == pytest.approx(len(held_out))  # each person's rows weigh 1 in total
     assert 70 < len(held_out) < 130
 
 
@@ -137,7 +138,7 @@ def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator,
     assert proposal.persons.most_rows == rows_per_person
     assert read_client(tmp_path / "study/clients/north.toml").budget.unit == "person"
     assert settings.client[0].examples in (40, 50, 60)  # 60 persons, less a held-out fifth, rounded
-    assert "7001" not in (tmp_path / "study/federation.toml").read_text()
+    assert "7001" not in (tmp_path / "study/federation.toml").read_text()  # no identifier is published
 
 
 def test_the_person_column_can_be_named_or_declined(tmp_path, generator):
@@ -164,7 +165,7 @@ def test_level_needs_twenty_persons_to_be_proposed(tmp_path):
         rows += [[7001 + person, ward, outcome]] * 10
     proposal = propose([write(tmp_path / "a.csv", ["MRN", "ward", "y"], rows)])
     assert proposal.table.columns["ward"].levels == ("a", "b")
-    assert proposal.rare_levels == {"ward": 1}
+    assert proposal.rare_levels == {"ward": 1}  # the number of levels that were left out
 
 
 def test_missing_header_is_refused_without_quoting_the_row(tmp_path, generator):

@@ -9,11 +9,13 @@ from tests.support.servers.databases import ALL_DIALECTS, DIALECTS, ScratchDatab
 
 @pytest.fixture(params=DIALECTS)
 def database(request, tmp_path):
+    """A scratch database in SQLite or PostgreSQL."""
     return ScratchDatabase.create(request.param, tmp_path / "site.db")
 
 
 @pytest.fixture(params=ALL_DIALECTS)
 def any_database(request, tmp_path):
+    """A scratch database in each of the tested systems, not only SQLite and PostgreSQL."""
     return ScratchDatabase.create(request.param, tmp_path / "site.db")
 
 

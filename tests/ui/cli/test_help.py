@@ -20,6 +20,7 @@ main(prog_name="fedbucket")
 
 
 def run_and_list_imports(arguments, variables):
+    """Run a command in a new process. Return its output, and the modules that `PRINT_IMPORTS` lists at its exit."""
     command = [sys.executable, "-c", PRINT_IMPORTS, *arguments.split()]
     result = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
     *lines, modules = result.stdout.splitlines()

@@ -28,7 +28,7 @@ def test_member_personalizes_and_scores_locally(tmp_path):
     before = list_files(tmp_path)
     assert birch.address("personalize") in birch.get().text
     assert birch.get("personalize").status_code == 200
-    assert birch.get("score?model=own").status_code == 404
+    assert birch.get("score?model=own").status_code == 404  # there is no personalised model yet
 
     page = text(birch.post("personalize"))
     file = tmp_path / f"birch/models/{STUDY}/personalized-birch.safetensors"
@@ -52,4 +52,5 @@ def test_member_personalizes_and_scores_locally(tmp_path):
         csv_text = base64.b64decode(download_link["encoded"]).decode()
         _header, first_row, *_ = csv_text.split()
         assert first_row.startswith(prediction)
+    # A console that is opened on the bucket is the coordinator's, which has no rows to personalise with.
     assert ConsoleUser(folders.bucket.url).post("personalize").status_code == 404

@@ -78,6 +78,7 @@ def test_example_is_sampled_below_the_probability(generator):
         return np.resize([0.1, 0.25, 0.2499, 0.9, 0.0], count)
 
     drawn = run(network(), x, y, SETTINGS, uniforms=uniforms)
+    # The draws of rows 0, 2 and 4 are strictly below the sampling probability of 0.25.
     chosen = run(network(), x[[0, 2, 4]], y[[0, 2, 4]], SETTINGS)
     assert flat(drawn) == pytest.approx(flat(chosen), abs=1e-7)
 
@@ -96,7 +97,7 @@ def test_every_step_draws_its_own_sample_and_noise(generator):
     settings = replace(SETTINGS, steps=7)
     run(network(), x, y, settings, counted("normals", zero_noise), counted("uniforms", sample_all))
     parameters = sum(parameter.numel() for parameter in network().parameters())
-    slots = count_slots(SETTINGS.declared_examples, SETTINGS.sampling_probability)
+    slots = count_slots(SETTINGS.declared_examples, SETTINGS.sampling_probability)  # positions in a padded batch
     # A step draws one uniform per declared example for sampling, and two per slot to shuffle the slots.
     assert drawn == {"uniforms": 7 * (SETTINGS.declared_examples + 2 * slots), "normals": 7 * parameters}
 
@@ -139,7 +140,7 @@ def test_empty_step_has_the_accounted_noise(normals):
 def test_the_noise_grows_with_its_multiplier(generator):
     def noise(multiplier):
         settings = replace(SETTINGS, noise_multiplier=multiplier)
-        return flat(run(network(), *batch(generator), settings, np.ones, sample_none))
+        return flat(run(network(), *batch(generator), settings, normals=np.ones, uniforms=sample_none))
 
     assert noise(6.0) == pytest.approx(6 * noise(1.0), rel=1e-4)
 
