@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from fedbucket.aliases import renamed_fields
 from fedbucket.client.consortium import bindings
 from fedbucket.client.consortium.approvals import find_approval, has_ended
 from fedbucket.client.consortium.bindings import BoundTable
@@ -15,7 +14,6 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
 
 
-@renamed_fields(other_person="replaced_person_column")
 @dataclass(frozen=True)
 class TableReview:
     """A study's table at one member.
@@ -28,7 +26,7 @@ class TableReview:
         changes: how `current` differs from `approved`, while the approval is in force. The client then sends nothing.
         can_confirm: whether a person may still confirm a change: the approval is in force, and nothing was released.
         renamed: maps a column's name in the study to its name in the member's file, where the two differ.
-        replaced_person_column: the approved study's person column, if the member has since declared another.
+        other_person: the approved study's person column, if the member has since declared another.
             The client then sends nothing, even if an approver confirms the table.
     """
 
@@ -39,7 +37,7 @@ class TableReview:
     changes: tuple[str, ...] = ()
     can_confirm: bool = False
     renamed: dict[str, str] = field(default_factory=dict)
-    replaced_person_column: str | None = None
+    other_person: str | None = None
 
 
 def review_table(member: Member, settings: FederationSettings, *, with_query: bool) -> TableReview:
@@ -77,7 +75,7 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
         approved=approved_table,
         changes=tuple(changes),
         can_confirm=can_confirm,
-        replaced_person_column=replaced_person_column,
+        other_person=replaced_person_column,
     )
 
 
@@ -117,10 +115,8 @@ def describe_table(review: TableReview) -> Iterator[str]:
 
 def describe_changes(review: TableReview, study: str) -> str | None:
     """Return why the client sends nothing for an approved study, and what to do; None if its table is unchanged."""
-    if review.replaced_person_column:
-        difference = (
-            f"the study identifies persons by {review.replaced_person_column!r}, and the table now by {review.person!r}"
-        )
+    if review.other_person:
+        difference = f"the study identifies persons by {review.other_person!r}, and the table now by {review.person!r}"
         # Confirming the table cannot fix this. `is_released=True` selects the advice that offers no confirmation.
         return f"Nothing is sent, because {difference}. {bindings.describe_remedy(study, is_released=True)}"
     if not review.changes:

@@ -286,6 +286,7 @@ class TestApprovals:
         table = approved.review("births")["table"]
         assert len(table["changes"]) == 1
         assert table["can_confirm"] is True
+        assert table["other_person"] is None
         approved.run("approve client.toml --study births --confirm-table", status=1)  # no --yes
         approved.run("approve client.toml --study births --confirm-table --yes")
         approved.step()
