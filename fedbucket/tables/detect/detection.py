@@ -182,10 +182,13 @@ def _resolve_ambiguous_numbers(
 
 def _is_misread(ambiguous_marks: set[str], decimal_mark: str, declared_thousands_mark: str) -> bool:
     """Return whether the declaration reads a column's ambiguous cells contrary to the column's proven decimal mark."""
-    is_read_as_thousands = declared_thousands_mark in ambiguous_marks
-    if ambiguous_marks == {decimal_mark}:  # beside 1,5, the cell 1,234 must not be read as 1234
-        return is_read_as_thousands
-    return not is_read_as_thousands  # beside 1,5, the cell 1.234 must be read as 1234
+    for mark in ambiguous_marks:
+        is_read_as_thousands = mark == declared_thousands_mark
+        if mark == decimal_mark and is_read_as_thousands:  # beside 1,5, the cell 1,234 must not be read as 1234
+            return True
+        if mark != decimal_mark and not is_read_as_thousands:  # beside 1,5, the cell 1.234 must be read as 1234
+            return True
+    return False
 
 
 def _collect_decimal_evidence(texts: Counter[str], least_cells: int) -> dict[str, str]:

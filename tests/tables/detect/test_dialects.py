@@ -355,3 +355,17 @@ def test_a_missing_code_is_spelled_like_the_cells(decimal, code, number):
     block = RawBlock({"x": RawColumn([code, number])}, "\t")
     parsed = parse_raw({"x": Numeric(kind="numeric")}, block, FileFormat(decimal=decimal, missing=(code,)))
     np.testing.assert_array_equal(parsed["x"].values, [np.nan, 9.999])
+
+
+@pytest.mark.parametrize("ambiguous_cells", [["1,234"], ["1.234"], ["1,234", "1.234"]])
+@pytest.mark.parametrize(("file_mark", "column_mark"), [(".", ","), (",", ".")])
+def test_column_keeps_its_own_decimal_mark(tmp_path, file_mark, column_mark, ambiguous_cells):
+    """The columns a and b prove the file's decimal mark, and the first cell of c proves the other one."""
+    lines = ["a\tb\tc"]
+    for cell in [f"1{column_mark}5", *ambiguous_cells]:
+        lines.append(f"2{file_mark}5\t3{file_mark}5\t{cell}")
+    path = tmp_path / "rows.tsv"
+    path.write_text("\n".join(lines))
+    detection = detect(Source.of(path, None))
+    assert detection.declared.column("c").decimal == column_mark
+    assert detection.declared.column("a").decimal is None
