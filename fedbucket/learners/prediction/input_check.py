@@ -84,7 +84,7 @@ class InputCheck:
             else:
                 problem = f"{self._excluded_rows} of {self.rows} rows do not meet {criteria}"
             notes.append(f"{problem}: the model was not fitted on such rows")
-        return notes
+        return notes + self._list_unchecked_criteria()
 
     def require_matching_values(self, source: str, override: str, remedy: str = "Convert the column") -> None:
         """Raise TaskError if most values of a numeric or date column are out of range or unreadable.
@@ -112,6 +112,23 @@ class InputCheck:
             raise TaskError("\n".join([heading, *problems, f"{remedy}, or score it as it is with {override}."]))
 
     refuse_mismatch = require_matching_values  # an earlier name, kept for existing callers
+
+    def _list_unchecked_criteria(self) -> list[str]:
+        """Return a note if a criterion uses a column that scoring does not read, because it is not a model input."""
+        table = self._table
+        outcome_columns = {table.target}  # rows to score have no outcome yet, so a criterion on it does not apply
+        if table.survival:
+            outcome_columns.add(table.survival.time)
+        unchecked = {}
+        for name, criterion in table.include.items():
+            if name not in table.features and name not in outcome_columns:
+                unchecked[name] = criterion
+        if not unchecked:
+            return []
+        return [
+            f"The model was fitted only on a cohort ({describe_criteria(unchecked)}). "
+            "Check that your rows belong to it: scoring reads only the model's inputs"
+        ]
 
     def _list_unknown_texts(self, block: Block, name: str, unusable_rows: np.ndarray) -> list[str]:
         """Return a column's texts in `unusable_rows`, without those that mark a missing value."""

@@ -130,6 +130,15 @@ def test_scoring_warns_of_rows_outside_the_criteria():
     assert check.list_notes()[-1].startswith("2 of 3 rows do not meet")
 
 
+def test_scoring_names_a_criterion_that_it_cannot_check():
+    table = table_of(INPUTS, include=ADULTS, model="glm", glm={"family": "binomial", "inputs": ["ward"]})
+    block = {"ward": ["a"]}
+    check = InputCheck(table, ranges={})
+    check.add(block, parse_block(table.features, block))
+    (note,) = check.list_notes()
+    assert "age ≥ 18" in note
+
+
 def test_scoring_warns_of_the_month_after_a_long_range():
     table = table_of(INPUTS)
     block = {"age": ["30"] * 2, "day": ["2019-12-31", "2020-01-15"], "ward": ["a"] * 2}
