@@ -65,9 +65,15 @@ def settings_of(partition: Partition, unit: str, epsilon: float) -> FederationSe
     """Return the study's settings with a guarantee of (`epsilon`, DELTA) for the privacy unit `unit`."""
     if unit == "example":
         return partition.settings(epsilon)
-    privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "client", "epsilon": epsilon, "delta": DELTA}
-    privacy["clip_norm"] = CLIP_NORM
-    return FederationSettings.model_validate(partition.settings(epsilon=None).model_dump() | {"privacy": privacy})
+    privacy = {
+        "mechanism": "ornstein-uhlenbeck",
+        "unit": "client",
+        "epsilon": epsilon,
+        "delta": DELTA,
+        "clip_norm": CLIP_NORM,
+    }
+    non_private = partition.settings(epsilon=None)
+    return FederationSettings.model_validate(non_private.model_dump() | {"privacy": privacy})
 
 
 def measure(
@@ -90,8 +96,8 @@ def measure(
                 yield Point(name, "alone", None, seed, local_only)
                 noiseless = study.federated(_with_rounds(study.settings(epsilon=None), rounds))
                 yield Point(name, "no noise", None, seed, noiseless)
-                for unit, budgets in epsilons.items():
-                    for epsilon in budgets:
+                for unit, unit_epsilons in epsilons.items():
+                    for epsilon in unit_epsilons:
                         settings = _with_rounds(settings_of(study, unit, epsilon), rounds)
                         assert settings.privacy.mechanism != "none"
                         assert settings.privacy.delta == DELTA
@@ -155,6 +161,7 @@ def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
 
 def draw(measurements: dict[str, Any]) -> str:
     """Return the SVG of the benchmark's output."""
+    # "One example" and "One site" name the privacy units. In "the example's own settings", the example is the study.
     notes = [
         "One example: the example's own settings; Ornstein-Uhlenbeck noise on one full-batch step a round, for the CNN "
         "DP-SGD.",

@@ -52,11 +52,27 @@ NOISES = {
 def embedding_table(width: int, classes: int) -> Table:
     """Return a schema whose column "x" holds embeddings, and "y" their classes."""
     # No encoder is loaded, so its name, size, pooling and digests are placeholders.
-    encoder = {"column": "x", "reads": "text", "name": "none", "width": width, "size": 8, "pooling": "mean"}
-    content = {"version": 2, "method": 2, "task": "classification", "target": "y", "model": "encoder"}
-    columns = {"y": {"kind": "category", "levels": [str(label) for label in range(classes)]}}
     digests = dict.fromkeys(ENCODER_FILES["text"], "0" * 64)
-    return validate(Table, content | {"encoder": encoder | {"sha256": digests}, "columns": columns}, "the benchmark")
+    encoder = {
+        "column": "x",
+        "reads": "text",
+        "name": "none",
+        "width": width,
+        "size": 8,
+        "pooling": "mean",
+        "sha256": digests,
+    }
+    columns = {"y": {"kind": "category", "levels": [str(label) for label in range(classes)]}}
+    content = {
+        "version": 2,
+        "method": 2,
+        "task": "classification",
+        "target": "y",
+        "model": "encoder",
+        "encoder": encoder,
+        "columns": columns,
+    }
+    return validate(Table, content, "the benchmark")
 
 
 def fit_and_measure(

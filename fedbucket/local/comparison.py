@@ -155,7 +155,7 @@ def to_summary_entries(comparison: Comparison, roster: Sequence[str]) -> dict[st
 
     # Each client has its own local models. The federated model's gain is measured against the clients' average.
     local_scores = {client: comparison.list_local(client, _TEST_SET) for client in roster}
-    local_models = LOCAL_MODELS if comparison.own else ("alone",)
+    local_models = LOCAL_MODELS if comparison.own else ("alone",)  # only table studies have several kinds
     for model in local_models:
         by_client = {client: by_model[model] for client, by_model in local_scores.items() if model in by_model}
         metrics[model] = {client: scores.metrics for client, scores in by_client.items()}

@@ -200,19 +200,19 @@ def _check_tasks(federation: FederationFolder, pool: Executor) -> tuple[Notice, 
     if settings.uses_sums or settings.guarantee is None or settings.is_external:
         return ()
     by_size = sorted(settings.roster, key=lambda client: settings.declared(client).examples)
-    largest_client = {}
+    largest_client_by_task = {}
     for client in by_size:
         task = consent.require_agreement(federation.clients[client], settings.name).task
         if task not in BUILT_IN:
-            largest_client[task] = client  # a larger client comes later, and replaces this one
+            largest_client_by_task[task] = client  # a larger client comes later, and replaces this one
 
     notices = []
     if settings.guarantee.unit == "example":
-        for client in largest_client.values():
+        for client in largest_client_by_task.values():
             dependence = pool.call("row_dependence", client)  # a warning if the task lets one row affect others
             if dependence is not None:
                 notices.append(dependence)
-    for client in largest_client.values():
+    for client in largest_client_by_task.values():
         notices += pool.call("model_notices", client)
     return without_repeats(notices)
 
@@ -263,7 +263,7 @@ def _add_task(summary: RunSummary, federation: FederationFolder, run: RunFolder)
         summary.task = run.summary.name
     else:
         summary.task = os.path.relpath(path, run.path)
-    if path.is_dir():
+    if path.is_dir():  # the task is a folder of files
         summary.task += "/"
     summary.task_sha256 = read_task_files(path).sha256 if is_task(path) else None
 
@@ -284,8 +284,9 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
     for client in federation.settings.roster:
         settings = federation.clients[client]
         if settings.budget is not None:
-            ledgers[client] = _read_totals(run.state(client), settings.dataset, settings.budget).to_dict()
-    dimension = layout.count_floating(layout.load(run.model.read_bytes()))
+            totals = _read_totals(run.state(client), settings.dataset, settings.budget)
+            ledgers[client] = totals.to_dict()
+    weight_count = layout.count_floating(layout.load(run.model.read_bytes()))
     devices = {
         client: find_unverified_device(federation.clients[client].device) for client in federation.settings.roster
     }
@@ -293,7 +294,7 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
         "by_client": ledgers,
         # "named" ledgers are the clients' real ones. "scratch" ledgers exist only in the run's folder.
         "ledgers": "named" if run.named_state else "scratch",
-        "noise": describe_noise(federation.settings, dimension),
+        "noise": describe_noise(federation.settings, weight_count),
         # These are the devices, such as "cuda", on which per-example DP has not been verified.
         "unshown_devices": {client: device for client, device in devices.items() if device},
     }

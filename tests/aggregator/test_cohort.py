@@ -11,6 +11,7 @@ from fedbucket.aggregator.cohort import close
 from fedbucket.protocol.records import Receipt, RejectionCode, StoredUpdate
 from tests.support.settings import CLIENTS, DEADLINE, EXAMPLES, federation_settings
 
+ROUND = 4
 BEFORE_DEADLINE = DEADLINE - 0.001
 LONGEST_WAIT = 2 * DEADLINE
 BEFORE_LONGEST_WAIT = LONGEST_WAIT - 0.001
@@ -20,22 +21,24 @@ VOID = "is void"
 
 
 def receipt(client: str, letter: str) -> Receipt:
-    """Return a client's receipt for round 4. `letter` is the outcome: a(ccepted), r(ejected) or w(ithdrawn)."""
+    """Return a client's receipt for ROUND. `letter` is the outcome: a(ccepted), r(ejected) or w(ithdrawn)."""
     if letter == "w":
-        return Receipt(federation="orchard", round=4, client=client, outcome="withdrawn")
+        return Receipt(federation="orchard", round=ROUND, client=client, outcome="withdrawn")
     if letter == "r":
         code = RejectionCode.NORM
-        return Receipt(federation="orchard", round=4, client=client, outcome="rejected", code=code, detail="too far")
+        return Receipt(
+            federation="orchard", round=ROUND, client=client, outcome="rejected", code=code, detail="too far"
+        )
     update = StoredUpdate(
         client=client,
-        key=f"orchard/updates/{client}/000004.safetensors",
+        key=f"orchard/updates/{client}/{ROUND:06d}.safetensors",
         version="1",
         size=100,
         sha256="0" * 64,
         num_examples=EXAMPLES[client],
         norm=1.0,
     )
-    return Receipt(federation="orchard", round=4, client=client, outcome="accepted", update=update)
+    return Receipt(federation="orchard", round=ROUND, client=client, outcome="accepted", update=update)
 
 
 def close_round(answers: str, age: float, quorum: int):
@@ -46,7 +49,7 @@ def close_round(answers: str, age: float, quorum: int):
     receipts = {
         client: receipt(client, letter) for client, letter in zip(CLIENTS, answers, strict=True) if letter != "-"
     }
-    return close(federation_settings(quorum=quorum), 4, CLIENTS, receipts, age, "event-1")
+    return close(federation_settings(quorum=quorum), ROUND, CLIENTS, receipts, age, "event-1")
 
 
 @pytest.mark.parametrize(
@@ -98,34 +101,29 @@ def test_closing_time_and_members(answers: str, age: float, quorum: int, outcome
 
 
 def test_cohort_records_the_non_members():
-    cohort = close_round("rwa", 0, 1)
+    cohort = close_round("rwa", age=0, quorum=1)
     assert cohort.rejected == {"alder": "norm"}
     assert cohort.withdrawn == ("birch",)
     assert cohort.absent == ()
     assert cohort.federation == "orchard"
-    assert cohort.round == 4
+    assert cohort.round == ROUND
     assert cohort.frozen_by == "event-1"
-    assert close_round("-a-", DEADLINE, 1).absent == ("alder", "cedar")
-    void = close_round("rw-", LONGEST_WAIT, 1)
+    assert close_round("-a-", DEADLINE, quorum=1).absent == ("alder", "cedar")
+    void = close_round("rw-", LONGEST_WAIT, quorum=1)
     assert void.rejected == {"alder": "norm"}
     assert void.withdrawn == ("birch",)
     assert void.absent == ("cedar",)
 
 
-def test_cohort_ignores_the_order_of_receipts():
+@pytest.mark.parametrize("answers", ["aaa", "rrw"])
+def test_cohort_ignores_the_order_of_receipts(answers: str):
     settings = federation_settings()
-    receipts = {client: receipt(client, "a") for client in CLIENTS}
-    backwards = dict(reversed(receipts.items()))
-    assert (
-        close(settings, 4, settings.roster, receipts, 0, "e").to_bytes()
-        == close(settings, 4, settings.roster, backwards, 0, "e").to_bytes()
-    )
-    rejections = {client: receipt(client, letter) for client, letter in zip(CLIENTS, "rrw", strict=True)}
-    backwards = dict(reversed(rejections.items()))
-    assert (
-        close(settings, 4, settings.roster, rejections, 0, "e").to_bytes()
-        == close(settings, 4, settings.roster, backwards, 0, "e").to_bytes()
-    )
+    receipts = {client: receipt(client, letter) for client, letter in zip(CLIENTS, answers, strict=True)}
+    reversed_receipts = dict(reversed(receipts.items()))
+    age = 0
+    forwards = close(settings, ROUND, settings.roster, receipts, age, "event-1")
+    backwards = close(settings, ROUND, settings.roster, reversed_receipts, age, "event-1")
+    assert forwards.to_bytes() == backwards.to_bytes()
 
 
 @pytest.mark.parametrize("quorum", [1, 2, 3])

@@ -127,7 +127,9 @@ def test_receipt_escapes_control_characters(update: bytes):
     federation = Federation(federation_settings(metrics={"share": "open"})).start()
     as_birch(federation).create(update_key(), update)
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
-    assert federation.receipt("birch", 0).detail.isprintable()
+    receipt = federation.receipt("birch", 0)
+    assert receipt.outcome == "rejected"
+    assert receipt.detail.isprintable()
 
 
 # Answers that change.
@@ -150,7 +152,8 @@ def test_first_of_update_and_withdrawal_counts(first: str):
     federation = Federation()
 
     def upload_both() -> None:
-        answers = [(update_key(), honest_update()), (update_key().replace("safetensors", "withdrawn.json"), b"{}")]
+        withdrawal_key = update_key().replace("safetensors", "withdrawn.json")
+        answers = [(update_key(), honest_update()), (withdrawal_key, b"{}")]
         if first == "withdrawal":
             answers.reverse()
         for key, data in answers:
@@ -163,15 +166,15 @@ def test_first_of_update_and_withdrawal_counts(first: str):
     assert federation.summary(0).withdrawn == (() if first == "update" else ("birch",))
 
 
-@pytest.mark.parametrize("frozen", [False, True], ids=["recorded", "in the cohort"])
-@pytest.mark.parametrize("gone", [False, True], ids=["replaced", "deleted"])
-def test_overwritten_update_stalls_the_run_until_restored(frozen: bool, gone: bool):
+@pytest.mark.parametrize("is_cohort_stored", [False, True], ids=["recorded", "in the cohort"])
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["replaced", "deleted"])
+def test_overwritten_update_stalls_the_run_until_restored(is_cohort_stored: bool, is_deleted: bool):
     """The handlers cannot prevent this. Clients must not be allowed to overwrite, and the bucket must keep versions."""
     federation = Federation(federation_settings(quorum=3)).start()
     # Hold back the first receipt's event. All three updates are recorded by then, so that event closes the round.
     event = federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
     recorded = federation.parent_bucket.read(update_key())
-    if frozen:
+    if is_cohort_stored:
         # Crash the parent after it has stored the cohort, and before it writes the next model.
         plan = Crash("begin orchard/public/models/000001.safetensors")
         federation.watch = lambda store: CrashingStore(store, plan)
@@ -179,7 +182,7 @@ def test_overwritten_update_stalls_the_run_until_restored(frozen: bool, gone: bo
             federation.deliver(event)
         federation.watch = lambda store: store
     federation.parent_bucket.remove(update_key())
-    if not gone:
+    if not is_deleted:
         federation.parent_bucket.create(update_key(), honest_update(notes="another"))
     with pytest.raises(CohortUnreadable, match="birch"):
         federation.deliver(event)
@@ -239,24 +242,24 @@ def test_inspection_and_pruning_ignore_a_flood():
 
 def test_flooded_object_costs_few_requests():
     federation = flooded()
-    plan = Crash()  # without arguments, it only records the store's calls
-    federation.watch = lambda store: CrashingStore(store, plan)
+    recorder = Crash()  # without arguments, it only records the store's calls
+    federation.watch = lambda store: CrashingStore(store, recorder)
     for key in INVALID_KEYS:
         federation.deliver(ObjectCreated("parent", key, "an event"))
-    assert plan.calls == []
+    assert recorder.calls == []
     federation.deliver(ObjectCreated("parent", VALID_KEYS[0], "an event"))
-    assert len(plan.calls) <= 5
-    assert not any(VALID_KEYS[0] in call for call in plan.calls)
+    assert len(recorder.calls) <= 5
+    assert not any(VALID_KEYS[0] in call for call in recorder.calls)
 
 
 def test_a_huge_update_is_rejected_unread():
     federation = Federation().start()
-    plan = Crash()  # without arguments, it only records the store's calls
+    recorder = Crash()  # without arguments, it only records the store's calls
     as_birch(federation).create(update_key(), bytes(10**7))
-    federation.watch = lambda store: CrashingStore(store, plan)
+    federation.watch = lambda store: CrashingStore(store, recorder)
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     assert federation.receipt("birch", 0).code == "too-large"
-    calls_on_update = [call for call in plan.calls if update_key() in call]
+    calls_on_update = [call for call in recorder.calls if update_key() in call]
     assert calls_on_update == [f"stat {update_key()}"]
 
 
@@ -324,9 +327,8 @@ def test_client_needed_for_the_quorum_can_end_the_run():
 def test_free_rider_is_averaged():
     federation = Federation(federation_settings(rounds=1))
     unchanged = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
-    federation.overrides[("birch", 0)] = lambda: put(
-        as_birch(federation), update_key(), update_file(unchanged, "birch", 0)
-    )
+    untrained_update = update_file(unchanged, "birch", 0)
+    federation.overrides[("birch", 0)] = lambda: put(as_birch(federation), update_key(), untrained_update)
     updates = {client: trained_weights(FIRST, client, 0) for client in CLIENTS} | {"birch": unchanged}
     members = [(updates[client], EXAMPLES[client]) for client in CLIENTS]
     assert federation.run().models[1] == model_file(federation.settings, 1, mean(members, FIRST), final="rounds")

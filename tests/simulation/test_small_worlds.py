@@ -29,7 +29,8 @@ def _quiet_and_memoized() -> Iterator[None]:
 def test_every_interleaving_keeps_the_invariants(race: Race):
     explored = explore(race)  # asserts the invariants for each outcome
     print(f"{race.name}: {explored.states} states, {len(explored.ends)} outcomes")
-    assert explored.states > len(explored.ends) >= 3  # no function crashes, the first crashes, or the second crashes
+    assert explored.states > len(explored.ends)
+    assert len(explored.ends) >= 3  # no function crashes, the first crashes, or the second crashes
 
 
 @pytest.mark.lengthy

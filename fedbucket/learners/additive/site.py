@@ -58,5 +58,5 @@ class AdditiveSite(SumSite):
         file = read_model_file(data, name)
         if file is None or file.table != self.table:
             raise TaskError(f"the global model of {name} does not have the agreed [table]: run `fedbucket verify`")
-        self.kind.load(file, name).require_fitted(name)
+        self.kind.load(file, name).require_fitted(name)  # loaded only to reject a model that was never fitted
         return AdditiveModel.from_state(self.table, file.state).at_site(self.id)

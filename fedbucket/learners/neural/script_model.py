@@ -141,8 +141,8 @@ class ScriptModel:
             if note not in self._logged_notes:
                 log.warning("%s", Notice("data-doubt", f"{client.id}: {note}").line)
                 self._logged_notes.add(note)
-        # The task and its data are already in memory, so the folder is only a placeholder.
-        return LocalTraining(client, Path(), self._normals, self._uniforms, load=lambda *_: task)
+        unused_folder = Path()  # the task and its data are already in memory
+        return LocalTraining(client, unused_folder, self._normals, self._uniforms, load=lambda *_: task)
 
     def _read_split(self, source: str, split: str) -> Any:
         return self._dataset if split == "train" else None
@@ -234,7 +234,7 @@ def _copy_module(module: Module) -> Module:
 
 def _reinitialise(module: Module) -> None:
     """Give the trained weights seeded random values, by their layer's own rule where PyTorch defines one."""
-    layer: Any
+    layer: Any  # `Module` does not declare `reset_parameters`
     with keep_generators(), torch.no_grad():
         torch.default_generator.manual_seed(0)
         for weight in module.parameters():

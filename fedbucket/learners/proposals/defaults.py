@@ -19,7 +19,7 @@ ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
 LINK_SETTINGS = ("link", "exposure_column")
 """The settings of `[table]` with which the additive model predicts an amount or a rate."""
 TARGET_SETTINGS = (*LINK_SETTINGS, "never_negative", "solver")
-"""The settings of `[table]` that are chosen for one target. Most are dropped when the target or the model changes."""
+"""The settings of `[table]` that are chosen for one target. They are dropped when the target or the model changes."""
 
 
 def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:

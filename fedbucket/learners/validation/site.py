@@ -11,7 +11,8 @@ class ValidationSite(SumSite):
 
     def check(self) -> PreflightResult:
         preflight = super().check()
-        return preflight._replace(notes=[*preflight.notes, *list_warning_texts(self.list_input_warnings())])
+        warnings = list_warning_texts(self.list_input_warnings())
+        return preflight._replace(notes=[*preflight.notes, *warnings])
 
     def list_input_warnings(self) -> list[Notice]:
         counts = ExclusionCounts(self.table)

@@ -212,7 +212,7 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
         privacy=fields.privacy.to_dict(),
         seconds=fields.seconds,
         warning=as_text(fields.warning),
-        is_unfitted=fields.fitted is False,
+        is_unfitted=fields.fitted is False,  # None means that the summary does not say
         finished=fields.finished.reason if fields.finished else None,
         data_split=as_text(fields.data_split),
         task=as_text(fields.task),

@@ -123,12 +123,12 @@ def _read_model_findings(settings: FederationSettings, fields: Mapping[str, Any]
         result = replace(result, answer=None, context=(), methods=())
 
     flow_notes: list[str] = []
-    absences: list[Exhibit] = []
+    missing_site_exhibits: list[Exhibit] = []
     for table in stored_tables:
         if table.name == "row-flow":
             flow_notes += table.notes
         elif table.name == "missing-sites":
-            absences += table.present()
+            missing_site_exhibits += table.present()
 
     row_flow = fields.get("row_flow") or {}
     flow = None
@@ -143,7 +143,7 @@ def _read_model_findings(settings: FederationSettings, fields: Mapping[str, Any]
     result = replace(
         result,
         notices=without_repeats(notices),
-        details=(*result.details, *absences),
+        details=(*result.details, *missing_site_exhibits),
         data=(*result.data, *(table.data for table in stored_tables)),
         flow=flow,
     )
@@ -187,7 +187,8 @@ def _reconcile_answers(
         # `after` is the end of the answer's sentence, which follows the emphasised part.
         after = f"{comparison.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
         comparison = replace(comparison, answer=comparison.answer._replace(after=after))
-    if "auc" not in findings.estimates and "r2" not in findings.estimates:
+    has_headline_score = "auc" in findings.estimates or "r2" in findings.estimates
+    if not has_headline_score:
         findings = replace(findings, answer=None, released_answer=findings.answer)
     return findings, comparison
 

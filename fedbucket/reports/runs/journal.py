@@ -28,7 +28,8 @@ class Journal:
 
     Attributes:
         began: this process's start time, in seconds since 1970. Spans are measured from it.
-        offset: the seconds that earlier, interrupted processes took. They are added to every span.
+        offset: the seconds that earlier, interrupted processes took. They are added to every span. The value is
+            read from the existing log, and replaces any that is passed.
     """
 
     path: Path

@@ -100,7 +100,7 @@ def describe_budget(review: Review) -> Iterator[str]:
         f"ε = {payment.cost.after:.4g} of {payment.budget.epsilon:g} ({payment.budget.in_words})."
     )
     if payment.cost.share is not None and payment.cost.share_after is not None:
-        remaining_share = format_left(payment.cost.share_after)  # `share_after` is what all studies take together
+        remaining_share = format_left(committed_share=payment.cost.share_after)
         yield (
             f"The study takes {format_percent(payment.cost.share)} of that budget, and leaves "
             f"{remaining_share}. Shares add up, and ε values do not."
@@ -112,9 +112,9 @@ def describe_decision(review: Review) -> str:
     approval = review.approval
     if approval is None:
         return "Not decided."
-    when = f"by {approval.approver} on {format_time(approval.decided_at)}"
+    by_whom_and_when = f"by {approval.approver} on {format_time(approval.decided_at)}"
     if approval.answer != "ready":  # the record holds a refusal
-        return f"{capitalize_first(review.decision)} {when}."
+        return f"{capitalize_first(review.decision)} {by_whom_and_when}."
     extent = ""
     if approval.rounds:  # None approves all rounds
         extent = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds"
@@ -124,7 +124,7 @@ def describe_decision(review: Review) -> str:
     revocation = review.revocation
     if revocation is not None:
         ending = f" Withdrawn by {revocation.approver} on {format_time(revocation.decided_at)}."
-    return f"Approved{extent} {when}, valid until {format_time(approval.expires_at)}.{ending}"
+    return f"Approved{extent} {by_whom_and_when}, valid until {format_time(approval.expires_at)}.{ending}"
 
 
 def format_time(seconds: float) -> str:
@@ -173,8 +173,10 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
     members = review.members
     if settings.protects_persons:
         units = "persons"
+    elif settings.table:
+        units = "rows"
     else:
-        units = "rows" if settings.table else "examples"
+        units = "examples"
     roster = [client for client in settings.roster if client != review.client]
     if review.client in settings.roster:
         roster.insert(0, review.client)

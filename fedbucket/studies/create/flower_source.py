@@ -25,7 +25,7 @@ def parse_module(module: str) -> ast.Module:
         for path in (Path(f"{stem}.py"), stem / "__init__.py"):
             with suppress(OSError, SyntaxError, ValueError):
                 return ast.parse(path.read_bytes())
-    return ast.Module([], [])
+    return ast.Module(body=[], type_ignores=[])
 
 
 def uses_numpy_client(client: ast.Module) -> bool:
@@ -125,7 +125,7 @@ def _list_definitions(name: str, tree: ast.Module) -> Iterator[ast.AST]:
                 yield node.value
             case ast.AnnAssign(target=ast.Name(target)) if target == name and node.value is not None:
                 yield node.value
-            case ast.AugAssign(ast.Name(target)) if target == name:
+            case ast.AugAssign(target=ast.Name(target)) if target == name:
                 yield node
 
 
@@ -136,7 +136,7 @@ def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], s
             return value
         case ast.Subscript(config, ast.Constant(str() as key)) if _last_name(config) == "run_config":  # run_config["a"]
             return run_config.get(key)
-        case ast.Call(ast.Name("float" | "int" as cast), [argument]):  # float(x) or int(x)
+        case ast.Call(func=ast.Name("float" | "int" as cast), args=[argument]):  # float(x) or int(x)
             number = _resolve(argument, server, run_config, steps_left)
             if isinstance(number, int | float):
                 return float(number) if cast == "float" else int(number)
@@ -161,8 +161,8 @@ def _string_constant(node: ast.AST | None) -> str | None:
 def _last_name(node: ast.AST) -> str | None:
     """Return the name with which an expression ends: "b" of `b`, `a.b` and `a["b"]`."""
     match node:
-        case ast.Name(name) | ast.Attribute(_, name):
+        case ast.Name(name) | ast.Attribute(attr=name):
             return name
-        case ast.Subscript(_, key):
+        case ast.Subscript(slice=key):
             return _string_constant(key)
     return None

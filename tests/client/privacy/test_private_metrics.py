@@ -74,12 +74,13 @@ def test_noised_metric_is_charged_with_its_round():
         _, charges, _ = Ledger(federation.states[client], "data").read()
         assert [charge.round for charge in charges] == [0, 1]
         for round_, charge in enumerate(charges):
-            z = federation.statement(client, round_)["noise_multiplier"]
-            assert [event.noise_multiplier for event in charge.events] == [z, METRIC_Z]
             statement = federation.statement(client, round_)
-            assert statement["epsilon_round"] == pytest.approx(gaussian_epsilon([z, METRIC_Z]), rel=1e-9)
-        assert gaussian_epsilon([z, METRIC_Z] * 2) == pytest.approx(EPSILON, rel=1e-6)
-        assert gaussian_epsilon([z, METRIC_Z] * 2) <= EPSILON
+            multipliers = [statement["noise_multiplier"], METRIC_Z]  # of the weights and of the metric
+            assert [event.noise_multiplier for event in charge.events] == multipliers
+            assert statement["epsilon_round"] == pytest.approx(gaussian_epsilon(multipliers), rel=1e-9)
+        total_epsilon = gaussian_epsilon(multipliers * 2)  # both rounds have the same multipliers
+        assert total_epsilon == pytest.approx(EPSILON, rel=1e-6)
+        assert total_epsilon <= EPSILON
 
 
 def test_noised_metric_has_the_charged_noise():
@@ -189,14 +190,14 @@ def model():
 
 
 @pytest.mark.filterwarnings("ignore:There is a performance drop:UserWarning")  # the warning concerns only speed
-def test_the_right_answers_of_an_lstm_are_counted(tmp_path: Path, generator: np.random.Generator):
+def test_correct_predictions_of_an_lstm_are_counted(tmp_path: Path, generator: np.random.Generator):
     loaded = task(tmp_path, RECURRENT)
     model = loaded.model(0)
     rows = torch.tensor(generator.standard_normal((40, 2)), dtype=torch.float32)
     classes = model(rows).argmax(dim=1)
     classes[:7] = (classes[:7] + 1) % 3  # make 7 of the 40 predictions wrong
     slots = random_slots(40, 48, generator.random)  # a random position among 48 for each of the 40 rows
-    assert count_correct(loaded, model, TensorDataset(rows, classes), "cpu", slots) == 33
+    assert count_correct(loaded, model, TensorDataset(rows, classes), "cpu", slots) == 40 - 7
 
 
 ONE_OUTPUT = """
@@ -211,7 +212,7 @@ def data(source, split):
 def loss(output, target):
     return torch.nn.functional.binary_cross_entropy_with_logits(output, target)
 """
-TWO_ANSWERS = """
+TWO_TARGETS = """
 class Twice(torch.nn.Module):
     def __init__(self):
         super().__init__()
@@ -235,10 +236,10 @@ NO_CLASSES = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 1), tor
     ("task_code", "shapes"),
     [
         (ONE_OUTPUT, r"\(1, 1\) and \(1, 1\)"),
-        (TWO_ANSWERS, r"\(1, 3, 2\) and \(1, 2\)"),
+        (TWO_TARGETS, r"\(1, 3, 2\) and \(1, 2\)"),
         (NO_CLASSES, r"\(1,\) and"),
     ],
-    ids=["a column of targets", "two answers per example", "one number per example"],
+    ids=["a column of targets", "two targets per example", "one number per example"],
 )
 def test_unsupported_outputs_are_refused_before_a_charge(tmp_path: Path, task_code: str, shapes: str):
     federation = federation_with_task(tmp_path, with_metrics(), task_code)

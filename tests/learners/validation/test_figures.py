@@ -37,20 +37,22 @@ TABLES = {
 def make_rows(outcome, rows, seed):
     """Return skewed rows whose predictions are miscalibrated. The seed also shifts their distribution."""
     random = np.random.default_rng(seed)
-    x = random.gamma(2, size=rows) - 2 + seed / 3
+    x = random.gamma(2, size=rows) - 2 + seed / 3  # a skewed input with the mean seed / 3
     g = random.integers(2, size=rows)
     if outcome == "values":
         observed = 500 + 40 * x + 30 * random.standard_t(6, rows)
         predicted = 505 + 35 * x
         return columns_of(y=observed, p=predicted, t=np.zeros_like(x), g=g)
-    risk = 1 / (1 + np.exp(1 - x))
-    event = random.exponential(np.exp(1 - x / 2))
-    censoring = random.uniform(0, 4, rows)
+    predicted_risk = 1 / (1 + np.exp(1 - x))  # the logistic function of x − 1
+    event_time = random.exponential(np.exp(1 - x / 2))  # earlier for a larger x
+    censoring_time = random.uniform(0, 4, rows)
     if outcome == "survival":
-        y = event <= censoring
+        y = event_time <= censoring_time
     else:
-        y = random.random(rows) < risk ** (1 + seed / 4)
-    return columns_of(y=y, p=risk.round(3), t=np.minimum(event, censoring).round(2), g=g)
+        true_risk = predicted_risk ** (1 + seed / 4)  # the larger the seed, the more the prediction overestimates
+        y = random.random(rows) < true_risk
+    follow_up = np.minimum(event_time, censoring_time)
+    return columns_of(y=y, p=predicted_risk.round(3), t=follow_up.round(2), g=g)
 
 
 def sites_of(outcome, *sizes):
@@ -186,7 +188,8 @@ def test_an_outcome_that_is_mostly_zero_needs_a_range(epsilon, generator):
     bounded = table.columns["y"].model_copy(update={"range": (0.0, 4000.0)})
     table = table.model_copy(update={"columns": table.columns | {"y": bounded}})
     mae = run_study(table, sites, epsilon, generator)[ALL].figures["mae"]
-    assert mae.low < claims.mean() / 2 < mae.high
+    exact_mae = claims.mean() / 2  # each prediction is half of the claim
+    assert mae.low < exact_mae < mae.high
 
 
 def test_a_site_without_error_is_pooled_like_a_very_precise_one():
@@ -232,9 +235,8 @@ def test_range_over_sites_has_a_caveat_if_the_intervals_overlap(bias, has_caveat
 
 def test_private_rmse_interval_starts_no_lower_than_that_of_the_mae(generator):
     """The true RMSE is never below the MAE, so the lower end of its interval is raised to that of the MAE."""
-    figures = run_study(TABLES["values"](), sites_of("values", 1000, 1000), epsilon=2.0, generator=generator)[
-        ALL
-    ].figures
+    sites = sites_of("values", 1000, 1000)
+    figures = run_study(TABLES["values"](), sites, epsilon=2.0, generator=generator)[ALL].figures
     assert figures["rmse"].low == figures["mae"].low
     assert figures["rmse"].low > 0
 
@@ -246,5 +248,6 @@ def test_private_intervals_allow_for_clipped_outliers(generator):
     mean_square = np.mean((outcomes - predictions) ** 2)
     rows = columns_of(y=outcomes, p=predictions, t=np.zeros_like(outcomes), g=np.zeros(len(outcomes), int))
     figures = run_study(TABLES["values"](), {"bank": rows}, epsilon=2.0, generator=generator)[ALL].figures
-    assert figures["r2"].low < 1 - mean_square / outcomes.var() < figures["r2"].high
+    exact_r2 = 1 - mean_square / outcomes.var()
+    assert figures["r2"].low < exact_r2 < figures["r2"].high
     assert figures["rmse"].low < np.sqrt(mean_square) < figures["rmse"].high

@@ -36,7 +36,9 @@ def is_refused(port, method, headers):
 def test_only_requests_from_this_machine_are_answered(cloud):
     if cloud == "azure" and find_azurite() is None:
         pytest.skip("Azurite is not installed: `make dev`")
-    with getattr(processes, cloud)() as variables:
+    start_emulator = getattr(processes, cloud)
+    with start_emulator() as variables:
+        # Each cloud has the emulator's address in a different environment variable, so search them all.
         address = re.search(r"127\.0\.0\.1:(?P<port>\d+)", str(variables))
         port = int(address["port"])
         for method in ("GET", "PUT", "POST", "DELETE", "OPTIONS"):

@@ -68,9 +68,10 @@ def pack(*parts: Document | bytes | Tensor) -> Frames:
 
 def list_changing_tensors(model: nn.Module) -> list[Tensor]:
     """Return the tensors that a step of DP-SGD changes, in an order that all ranks share."""
-    trained = [weight for weight in model.parameters() if weight.requires_grad and weight.numel()]
+    trained = [weight for weight in model.parameters() if weight.requires_grad and weight.numel() > 0]
     # A derived buffer is recomputed from the weights, as in spectral normalisation.
-    return [*trained, *map(model.get_buffer, sorted(list_derived_buffers(model)))]
+    derived_buffers = [model.get_buffer(name) for name in sorted(list_derived_buffers(model))]
+    return [*trained, *derived_buffers]
 
 
 def describe_setup(task: Task, model: nn.Module, micro_batch: int | None, rows_sha256: str) -> dict[str, str]:

@@ -72,7 +72,8 @@ class Process:
         """Start the process; return when it listens.
 
         Raises:
-            RuntimeError: it is already running, or did not start. The message quotes the end of its log.
+            RuntimeError: it is already running, or did not start. After a failed start, the message quotes the end of
+                its log, if it has one.
         """
         if self._process is not None:
             raise RuntimeError(f"{self.name} is already running: kill it before it is started again")

@@ -29,7 +29,8 @@ class ModelEntry:
         tasks: the values of `table.task` that the model supports.
         uses_sums: whether clients upload bounded sums over their rows instead of trained weights.
         learns_ranges: whether the first rounds learn the distributions of numbers and dates.
-        other_rounds: the number of further rounds, on top of the setting `rounds` and any rounds that learn ranges.
+        other_rounds: the number of further rounds, such as those for evaluation. They come on top of the setting
+            `rounds` and any rounds that learn ranges.
         has_privacy: whether the model can be fitted under differential privacy.
         is_report: whether the study publishes figures on all included rows, instead of a model.
         section: the class of the model's required section `[table.NAME]`; None if it has no section.

@@ -154,7 +154,7 @@ def command(
         if not as_json:
             _print_review(review, sheet_path, is_full=False)
 
-        is_sent = None  # stays None if nothing is decided
+        is_sent = None  # whether the decision was relayed; stays None if nothing is decided
         try:
             if confirm_table:
                 review = _confirm_table(member, review, answers, approver)
@@ -284,7 +284,7 @@ def _print_decision_without_review(member: Member, study: str, why_not_sent: str
 
 def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:
     """Have a flag or the user confirm each question, and return their topics. An unconfirmed question raises."""
-    flags = {
+    flag_by_topic = {
         "unchecked-data": ("--unchecked-data", answers.unchecked_data),
         "partial": ("--partial", answers.partial),
         "no-privacy": ("--yes", answers.yes),  # scripts approve such studies with --yes alone
@@ -294,7 +294,7 @@ def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:
         if question.topic == "no-privacy" and answers.can_ask and not answers.yes:
             _require_typed_name(question.text, review.settings.name)
         else:
-            flag, is_given = flags[question.topic]
+            flag, is_given = flag_by_topic[question.topic]
             confirm(question.text, flag, is_given, answers.can_ask)
     return [question.topic for question in open_questions]
 

@@ -43,26 +43,36 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
     with plain_errors():
         if is_client_file(parent):
             raise click.UsageError("--parent: expected a shared bucket; a site runs `fedbucket client prune`")
-        if federation is not None:
-            store, name = parent_bucket(parent, federation)
-            if before is None:
-                assert keep is not None, "either --before or --keep was given"
-                closed_rounds = newest_model(store, name) or 0  # model n is written after n rounds
-                before = closed_rounds - keep  # negative if fewer than `keep` rounds have closed
-            consortium = consortium_of(name)
-            consortiums = [consortium] if consortium else []
-            _prune(store, name, before, consortiums, yes)
-            return
-
-        if "://" in parent:
-            store = open_store(parent)
+        if federation is None:
+            _prune_heartbeats(parent, yes)
         else:
-            store, _ = parent_bucket(parent, federation=None)
-        # Only a consortium's folder has member lists.
-        consortiums = [folder for folder in store.folders() if list_member_lists(store, folder)]
-        if not consortiums:
-            raise click.UsageError("name the study to prune with --study NAME")
-        _prune(store, name=None, before=0, consortiums=consortiums, yes=yes)
+            _prune_study(parent, federation, before, keep, yes)
+
+
+def _prune_study(parent: str, federation: str, before: int | None, keep: int | None, yes: bool) -> None:
+    """Remove a study's old updates, and the old heartbeats of its consortium if it has one."""
+    store, name = parent_bucket(parent, federation)
+    if before is None:
+        assert keep is not None, "either --before or --keep was given"
+        closed_rounds = newest_model(store, name) or 0  # model n is written after n rounds
+        before = closed_rounds - keep  # negative if fewer than `keep` rounds have closed
+    consortium = consortium_of(name)
+    consortiums = [consortium] if consortium else []
+    _prune(store, name, before, consortiums, yes)
+
+
+def _prune_heartbeats(parent: str, yes: bool) -> None:
+    """Remove the old heartbeats of every consortium in a bucket or run folder."""
+    store: PrunableStore
+    if "://" in parent:
+        store = open_store(parent)
+    else:
+        store, _ = parent_bucket(parent, federation=None)
+    # Only a consortium's folder has member lists.
+    consortiums = [folder for folder in store.folders() if list_member_lists(store, folder)]
+    if not consortiums:
+        raise click.UsageError("name the study to prune with --study NAME")
+    _prune(store, name=None, before=0, consortiums=consortiums, yes=yes)
 
 
 def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Sequence[str], yes: bool) -> None:
