@@ -57,7 +57,8 @@ def test_logs_and_status_give_the_expected_key(tmp_path, caplog, name):
 
 def test_output_is_bounded_and_printable(tmp_path, caplog):
     bucket = Federation(tmp_path).bucket
-    names = [f"loop/updates/north/\x1b[2J\n{'x' * 200}{number}" for number in range(100)]
+    clear_screen = "\x1b[2J"
+    names = [f"loop/updates/north/{clear_screen}\n{'x' * 200}{number}" for number in range(100)]
     names += [f"loop/updates/Stranger{number}/file" for number in range(100)]
     for name in names:
         upload(bucket, name)
@@ -65,7 +66,7 @@ def test_output_is_bounded_and_printable(tmp_path, caplog):
     group_count = 2  # north's files, and the files in all unknown folders together
     assert group_count <= len(caplog.messages) <= group_count * MAX_NAMES
     assert all(message.isprintable() for message in caplog.messages)
-    assert len(run_successfully("status", bucket.url)) < 1500
+    assert len(run_successfully("status", bucket.url)) < 1500  # all names together have over 20,000 characters
     assert [group["count"] for group in read_json("status", bucket.url)["misnamed_uploads"]] == [100, 100]
 
 
@@ -77,7 +78,8 @@ def test_consortium_reports_only_misplaced_uploads(tmp_path, caplog):
     members.step(2)
     members.start("second")
     upload(members.bucket, keys.probe("grove/updates/alder/", "abc"))  # a test object of `fedbucket doctor`
-    assert [find_stray_uploads(members.bucket, f"grove.{study}") for study in ("first", "second")] == [[], []]
+    assert find_stray_uploads(members.bucket, "grove.first") == []
+    assert find_stray_uploads(members.bucket, "grove.second") == []
     upload(members.bucket, "grove/updates/alder/000000.safetensors")
     trigger(members.bucket, ["grove/updates/alder/000000.safetensors"])
     assert "expected the key grove/updates/alder/first/000000.safetensors" in caplog.text

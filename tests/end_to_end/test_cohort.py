@@ -76,13 +76,14 @@ def test_derived_study_can_change_the_criteria(tmp_path, monkeypatch, caplog):
         assert "Only rows where days ≥ 10" in review
         assert "can disclose individuals" in review
     assert "of 150 rows meet the inclusion criteria" in parties.run("genoa", "approve client.toml next --show")
-    for _ in range(5):
+    for _ in range(5):  # enough turns for the clients to answer every round
         parties.run("parent", f"parent run {parties.url} --once")
         for client in clients:
             parties.run(client, "client run client.toml --once")
     parties.run("parent", f"parent run {parties.url} --once")
     baseline = json.loads(parties.parent("statistics --study cardio.next --json"))["baseline"]
-    _, not_readmitted, readmitted = next(line["cells"] for line in baseline["lines"] if line["statistic"] == "mean")
-    # Mean days per group. The study includes stays from 10 days, and exactly those over 12 days are readmitted.
+    mean_days = next(line for line in baseline["lines"] if line["statistic"] == "mean")
+    _overall, not_readmitted, readmitted = mean_days["cells"]
+    # The study includes stays of at least 10 days, and exactly those over 12 days are readmitted.
     assert 10 <= not_readmitted["value"] <= 12 < readmitted["value"]
     assert (tmp_path / "parent/runs/cardio.next/baseline.csv").exists()

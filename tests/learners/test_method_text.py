@@ -11,6 +11,7 @@ SHARED_NOISE = "any 9 sites together"  # ten sites, of which one may collude
 FULL_NOISE = "all of its noise before masking"
 SERVER_OPTIMIZER = "learning rate of 0.015, with β₁ = 0.8"
 POISSON = "Poisson batches"
+ALL_FACTS = (ONE_STEP, SERVER_OPTIMIZER, SHARED_NOISE, POISSON, FULL_NOISE)
 
 
 @pytest.mark.parametrize(
@@ -26,7 +27,8 @@ def test_paragraph_describes_the_steps_and_the_noise(tmp_path, mechanism, sites,
     """A new private study gets secure aggregation with ten sites, but not with two."""
     new_federation(tmp_path / "study", epsilon=4.0, mechanism=mechanism, sites=sites)
     text = " ".join(describe_training(read_federation(tmp_path / "study/federation.toml")))
-    assert {fact for fact in (ONE_STEP, SERVER_OPTIMIZER, SHARED_NOISE, POISSON, FULL_NOISE) if fact in text} == facts
+    stated_facts = {fact for fact in ALL_FACTS if fact in text}
+    assert stated_facts == facts
 
 
 def test_paragraph_names_the_options_of_the_local_optimizer(tmp_path):
@@ -45,4 +47,5 @@ def test_paragraph_says_what_the_mechanism_bounds(tmp_path, epochs, fact):
     new_federation(tmp_path / "study", epsilon=4.0, mechanism="ornstein-uhlenbeck", sites=2)
     settings = read_federation(tmp_path / "study/federation.toml")
     train = settings.train.model_copy(update={"local_epochs": epochs})
-    assert fact in " ".join(describe_training(settings.model_copy(update={"train": train})))
+    text = " ".join(describe_training(settings.model_copy(update={"train": train})))
+    assert fact in text

@@ -84,8 +84,8 @@ def test_receipt_names_the_validated_bytes(
         # The parent may notice the swap or reject the update. If it accepts one, that must be the original.
         with suppress(VersionMismatch):
             parent_rounds.record(parent, key)
-            receipt = str(keys.Receipt("orchard", 0, "alder"))
-            update = Receipt.from_bytes(bucket.read(receipt), receipt).update
+            receipt_key = str(keys.Receipt("orchard", 0, "alder"))
+            update = Receipt.from_bytes(bucket.read(receipt_key), receipt_key).update
             assert update is None or update.sha256 == sha256(original)
 
 
@@ -106,7 +106,7 @@ def test_model_stays_trainable_after_a_corrupt_sum() -> None:
     federation.run()
     assert federation.summary(0).averaged == FIVE_CLIENTS
     # The weights are limited to the largest finite float16.
-    np.testing.assert_array_equal(layout.load(federation.models[1])["layer.weight"], np.float16(65504))
+    np.testing.assert_array_equal(layout.load(federation.models[1])["layer.weight"], np.finfo(np.float16).max)
 
 
 def with_field(field: str, value: object) -> Any:
@@ -138,13 +138,14 @@ def test_invalid_answer_is_ignored(change: Any) -> None:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     replace_upload(federation, UNMASK_ANSWER, change(federation.parent_bucket.read(str(UNMASK_ANSWER))))
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
-    outcome = str(keys.Outcome("orchard", 0))
-    assert sorted(Outcome.from_bytes(federation.parent_bucket.read(outcome), outcome).answers) == HONEST
+    outcome_key = str(keys.Outcome("orchard", 0))
+    outcome = Outcome.from_bytes(federation.parent_bucket.read(outcome_key), outcome_key)
+    assert sorted(outcome.answers) == HONEST
     assert len(federation.models) == 2  # the initial model and the result of round 0
 
 
 def test_harmless_complaint_excludes_nobody() -> None:
-    """Otherwise a false complaint followed by silence would remove two of five clients, and the quorum is four."""
+    """If birch were excluded after alder accuses it and goes offline, three clients would remain; the quorum is 4."""
     federation = MaskedFederation(masked_settings(rounds=2)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.events.clear()

@@ -47,6 +47,9 @@ class RestrictedFederation(Federation):
 def test_documented_permissions_suffice():
     federation = RestrictedFederation().run(duplicates=True)
     assert federation.models == reference(federation.settings, [CLIENTS] * 3)
+
+
+def test_documented_permissions_suffice_with_dp_and_lost_events():
     without_events = RestrictedFederation(federation_settings(privacy=PRIVATE)).run(lossy=True)
     for round_ in range(3):
         assert without_events.summary(round_).averaged == CLIENTS
@@ -72,11 +75,11 @@ def test_client_cannot_write_outside_its_prefix(key: keys.Key):
     def forge() -> None:
         birch = federation.client("birch")
         store = birch.open_parent(birch.settings.agreement[0])
+        forged_update = update_file(trained_weights(FIRST, "alder", 0), "alder", 0)
         with pytest.raises(AccessDenied):
-            store.create(str(key), update_file(trained_weights(FIRST, "alder", 0), "alder", 0))
-        store.create(
-            str(keys.Answer("orchard", "birch", 0)), update_file(trained_weights(FIRST, "birch", 0), "birch", 0)
-        )
+            store.create(str(key), forged_update)
+        honest_update = update_file(trained_weights(FIRST, "birch", 0), "birch", 0)
+        store.create(str(keys.Answer("orchard", "birch", 0)), honest_update)
 
     federation.overrides[("birch", 0)] = forge  # runs in place of birch's handler in round 0
     assert federation.run().models == reference(federation.settings, [CLIENTS] * 3)
@@ -87,6 +90,6 @@ def test_client_cannot_read_other_updates_or_receipts(key: keys.Key):
     federation = Federation().run()
     assert str(key) in federation.folder("")
     store = parent_bucket_of_client(federation.parent_bucket, "birch")
-    for request in (store.read, store.stat, lambda key: list(store.list(key))):
+    for request in (store.read, store.stat, lambda prefix: list(store.list(prefix))):
         with pytest.raises(AccessDenied):
             request(str(key))

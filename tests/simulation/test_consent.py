@@ -41,6 +41,8 @@ from tests.support.studies.consortium import DAY, Consortium
 pytestmark = pytest.mark.lengthy
 MASKED = {"secure_aggregation": {"colluding": 1}}
 SEEDS = range(10)
+FAULT_RATE = 0.003  # the probability of a fault before, and again after, each store call
+COMMAND_FAULT_RATE = 0.02  # the same, during a person's command
 DISRUPTIONS = ("stop", "expiry", "withdrawal", "none", "stop")  # the seeds take these in turn
 # The budget pays for one study at ε = 4, and for some rounds of the other.
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=5.6, delta=1e-5)
@@ -53,7 +55,7 @@ class World:
 
     def __init__(self, seed):
         self.random = Random(seed)
-        self.faults = Flaky(seed, 0.003)  # the probability of a fault before, and again after, each store call
+        self.faults = Flaky(seed, FAULT_RATE)
         self.event_counts = Counter()
         consortium = Consortium(budget=BUDGET)
         self.consortium = consortium
@@ -84,7 +86,7 @@ class World:
     def retry_command(self, action, is_done):
         """Let a person repeat a command, under frequent faults, until it has taken effect."""
         while not is_done():
-            faults = Flaky(self.random.randrange(2**32), 0.02)
+            faults = Flaky(self.random.randrange(2**32), COMMAND_FAULT_RATE)
             self.run_with_faults(action, faults)
             if faults.crashed:
                 self.event_counts["a person's command crashed"] += 1
@@ -117,8 +119,10 @@ class World:
     def withdraw(self, client, settings):
         approval = self.approval(client, settings)
         if approval and approval.answer == "ready":
-            action = lambda: record_withdrawal(self.consortium.member(client), settings.name, "tester")  # noqa: E731
-            self.retry_command(action, lambda: self.is_revoked(client, settings))
+            self.retry_command(
+                action=lambda: record_withdrawal(self.consortium.member(client), settings.name, "tester"),
+                is_done=lambda: self.is_revoked(client, settings),
+            )
 
     def approval(self, client, settings):
         return find_approval(self.consortium.member(client), settings.name)
@@ -221,7 +225,8 @@ def simulate(seed):
     consortium.assert_clean()
     for settings in world.studies:
         assert consortium.ending(settings) is not None, f"{settings.name} is stuck"
-        assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}
+        for check in inspection.verify(consortium.bucket, settings.name):
+            assert check.verdict == "good"
         reason, final_round = consortium.ending(settings)
         world.event_counts[reason] += 1
         approval = world.approval("alder", settings)

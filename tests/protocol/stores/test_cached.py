@@ -85,8 +85,8 @@ def test_content_with_a_forgeable_version_is_not_cached():
 @pytest.mark.parametrize("key", [keys.MaskingKey("valley.a"), keys.SigningKey("valley"), keys.Checkpoint("a", 0, 0)])
 def test_keys_and_checkpoints_are_not_kept(store, key, read):
     view = StepView(store, ContentCache())
-    view.create(str(key), b"hush!")
-    assert read(view, str(key)) == b"hush!"
+    view.create(str(key), b"first")
+    assert read(view, str(key)) == b"first"
     store.remove(str(key))
     with pytest.raises(NotFound):
         read(view, str(key))
@@ -107,7 +107,7 @@ def test_a_large_object_is_streamed(store):
     counting = CountingStore(store)
     view = StepView(counting, ContentCache())
     assert read_range(view, "large") == b"start"
-    assert read_range(view, "large", len(content) - 5) == b"end.."
+    assert read_range(view, "large", offset=len(content) - 5) == b"end.."
     assert counting.asked < SMALL_OBJECT / 10  # the bytes requested from the store
     assert view.read("large") == content
 
@@ -120,4 +120,4 @@ def test_an_evicted_object_is_read_by_ranges(store):
     for key in ("b", "c", "b", "c"):
         assert read_range(view, key) == key.encode() * 5
     # Both objects are downloaded whole, and "c" evicts "b". The second read of "b" then requests only its 5 bytes.
-    assert counting.asked == 20_005
+    assert counting.asked == 2 * 10_000 + 5

@@ -36,6 +36,11 @@ def recorded_series(run: Path) -> dict[str, list[float]]:
     return norms | {"test/accuracy": [line["metrics"]["accuracy"] for line in lines]}
 
 
+def read_csv(path: Path) -> list[dict[str, str]]:
+    with path.open(newline="") as file:
+        return list(csv.DictReader(file))
+
+
 def test_csv_has_metrics_privacy_parameters_and_model(run: Path) -> None:
     command_output("export", "clinic", "--to", "csv")
     exported: dict[str, list[float]] = {}
@@ -45,7 +50,8 @@ def test_csv_has_metrics_privacy_parameters_and_model(run: Path) -> None:
         else:
             name = row["metric"]
         exported.setdefault(name, []).append(float(row["value"]))
-    assert recorded_series(run).items() <= exported.items()
+    for name, values in recorded_series(run).items():
+        assert exported[name] == values
     assert exported["shared/accuracy/client-02"] == [0.7]
     (spending,) = read_csv(run / "csv/privacy.csv")
     assert spending["epsilon_spent"] == "3.25"
@@ -53,11 +59,6 @@ def test_csv_has_metrics_privacy_parameters_and_model(run: Path) -> None:
     assert spending["delta"] == "1e-06"
     assert {"name": "train.learning_rate", "value": "0.1"} in read_csv(run / "csv/parameters.csv")
     assert (run / "csv/model.safetensors").read_bytes() == b"weights"
-
-
-def read_csv(path: Path) -> list[dict[str, str]]:
-    with path.open(newline="") as file:
-        return list(csv.DictReader(file))
 
 
 def test_json_has_metrics_privacy_and_parameters(run: Path) -> None:
@@ -115,7 +116,7 @@ def test_mlflow_defaults_to_a_local_database(run: Path, monkeypatch: pytest.Monk
         assert [point.value for point in history] == values
     assert mlflow_run.data.metrics[SPENT_EPSILON_METRIC] == 3.25
     assert mlflow_run.data.params["train.learning_rate"] == "0.1"
-    assert mlflow_run.data.tags["fedbucket.settings_sha256"] == "5e" * 32
+    assert mlflow_run.data.tags["fedbucket.settings_sha256"] == "5e" * 32  # the run's made-up digest
     assert [artifact.path for artifact in client.list_artifacts(mlflow_run.info.run_id)] == ["model.safetensors"]
     assert mlflow_run.info.status == "FINISHED"
 
@@ -129,13 +130,13 @@ def test_repeated_mlflow_export_adds_only_new_rounds(run, monkeypatch, reason, s
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     from mlflow import MlflowClient
 
-    journal = (run / "rounds.jsonl").read_text()
+    round_lines = (run / "rounds.jsonl").read_text().splitlines(keepends=True)
     tracking_uri = Path("tracked").resolve().as_uri()
     summary = json.loads((run / "summary.json").read_text())
     summary["finished"]["reason"] = reason
     # Export the run after two and after five rounds, and then twice after it has ended.
     for rounds, finished in ((2, None), (5, None), (5, summary["finished"]), (5, summary["finished"])):
-        (run / "rounds.jsonl").write_text("".join(journal.splitlines(keepends=True)[:rounds]))
+        (run / "rounds.jsonl").write_text("".join(round_lines[:rounds]))
         (run / "summary.json").write_text(json.dumps(summary | {"finished": finished}))
         command_output("export", "clinic", "--to", "mlflow", "--out", tracking_uri)
     client: Any = MlflowClient(tracking_uri)

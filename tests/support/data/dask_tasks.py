@@ -13,16 +13,16 @@ class KillOnce:
 
     Args:
         marker: a file that the first call creates. It holds the ID of the killed process.
-        process: the ID of the process to kill, or None for the worker that makes the call.
+        pid: the ID of the process to kill, or None for the worker that makes the call.
     """
 
-    def __init__(self, call, marker, process):
+    def __init__(self, call, marker, pid):
         self.call = call
         self.marker = marker
-        self.process = process
+        self.pid = pid
 
     def __call__(self, item):
-        victim = self.process or os.getpid()
+        victim = self.pid or os.getpid()
         with suppress(FileExistsError):
             self.marker.touch(exist_ok=False)  # raises on every call but the first
             self.marker.write_text(str(victim))

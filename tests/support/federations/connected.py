@@ -25,6 +25,7 @@ def run_successfully(*arguments):
 
 
 def create(folder, *options, initial=INITIAL):
+    """Create the files of the federation "loop" in `folder`, and return the output of `fedbucket new`."""
     np.savez(folder / "initial.npz", **initial)
     clients = [f"--client={client}={examples}" for client, examples in EXAMPLES.items()]
     return run_successfully(

@@ -31,10 +31,10 @@ def network(tmp_path, monkeypatch):
         yield network
 
 
-def instance(name="copies"):
-    """Return a new instance of the member's function, which keeps its local copies in the folder `name`."""
+def instance(folder="copies"):
+    """Return a new instance of the member's function, which keeps its local copies in `folder`."""
     environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text()}
-    return side(environment, folder=Path.cwd(), data=Path.cwd() / name)
+    return side(environment, folder=Path.cwd(), data=Path.cwd() / folder)
 
 
 def has_decided(network):

@@ -78,7 +78,7 @@ def test_anything_but_one_query_is_refused_before_it_is_sent(extract, any_databa
 def test_valid_queries_keep_working(extract, any_database):
     any_database.execute(TABLE)
     for text in QUERIES + QUERIES_BY_DIALECT[any_database.dialect]:
-        # The command asks for a read-only account if it cannot open a read-only transaction.
+        # There must be no advice to use a read-only account, which appears if a read-only transaction cannot be opened.
         assert "read-only" not in extract(any_database.url, text).stderr
         assert cells() == ["kept"], text
 
@@ -88,7 +88,8 @@ def test_the_connection_stays_read_only_after_its_transaction(extract, any_datab
     any_database.execute(TABLE)
     for statement in WRITES:
         with suppress(FedbucketError), Database.from_url(any_database.url).connect() as connection:
-            getattr(connection, ending)()
+            end_transaction = getattr(connection, ending)
+            end_transaction()
             connection.exec_driver_sql(statement)
             pytest.fail(f"{statement} was executed")
     extract(any_database.url, "SELECT x FROM t")
@@ -172,9 +173,9 @@ def test_duckdb_reads_other_files_and_spills_only_into_scratch(extract, tmp_path
     monkeypatch.setenv("FEDBUCKET_SCRATCH", str(tmp_path / "site's"))
     Path("visits.csv").write_text("age\n40\n")
     extract("duckdb:///:memory:", "SELECT current_setting('temp_directory') AS x FROM 'visits.csv'")
-    (spilled,) = map(Path, cells())
-    assert spilled.is_relative_to(tmp_path / "site's")
-    assert not spilled.exists()
+    (spill_folder,) = map(Path, cells())
+    assert spill_folder.is_relative_to(tmp_path / "site's")
+    assert not spill_folder.exists()
 
 
 def list_account_warnings(extract, database, **account):

@@ -1,4 +1,7 @@
-"""The overviews of a consortium that has run a few studies."""
+"""The overviews of a consortium that has run a few studies.
+
+The fixtures `alder` and `coordinator` are users of the console. `text` joins a page's table cells with spaces.
+"""
 
 import re
 
@@ -72,7 +75,11 @@ def test_coordinator_sees_a_lower_bound_of_spending(folders, coordinator):
 
 def test_coordinator_sees_heartbeats_and_the_next_step(coordinator):
     page = text(coordinator.overview())
-    assert re.search(r"alder Within the last hour \d+\.\d+\S* default table \(no size\) one decision", page)
+    last_heartbeat = "Within the last hour"
+    version = r"\d+\.\d+\S*"
+    table = re.escape("default table (no size)")
+    awaited_from_alder = "one decision"
+    assert re.search(f"alder {last_heartbeat} {version} {table} {awaited_from_alder}", page)
     assert "Next: ask alder and birch to decide" in page
 
 

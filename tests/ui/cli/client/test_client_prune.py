@@ -66,7 +66,8 @@ def test_prune_removes_and_records_only_closed_releases(federation: PrivateFeder
     added = after.keys() - before.keys()
     assert added == {PRUNING_ENTRY}
     chain = Ledger(state, DATASET).chain()
-    assert chain.pruned == set(list(chain.charges)[:2])
+    closed_round_charges = list(chain.charges)[:2]
+    assert chain.pruned == set(closed_round_charges)
     assert prune(federation) == []
     assert contents(state) == after
     federation.deliver_all()
