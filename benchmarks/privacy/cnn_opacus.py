@@ -77,7 +77,7 @@ def compute_epsilons(mechanism: DpSgdMechanism) -> dict[str, float]:
     return {name: round(float(value), 4) for name, value in epsilons.items()}
 
 
-def conditions(seeds: int) -> dict[str, Any]:
+def describe_conditions(seeds: int) -> dict[str, Any]:
     """Return the training settings, the machine and the versions; needs Opacus."""
     import opacus
     import torch
@@ -139,7 +139,7 @@ def run_worker(python: Path, *arguments: str) -> Iterator[str]:
         raise subprocess.CalledProcessError(process.returncode, command)
 
 
-def worker(seeds: int) -> None:
+def measure_and_print(seeds: int) -> None:
     """Print the progress, and then all results as one line of JSON."""
     start = time.perf_counter()
     runs = []
@@ -151,7 +151,7 @@ def worker(seeds: int) -> None:
     fedbucket_row, opacus_row, _ = rows
     difference = round(fedbucket_row["mean"] - opacus_row["mean"], 4)
     verdict = {"difference": difference, "within": TOLERANCE, "kept": abs(difference) <= TOLERANCE}
-    print(json.dumps({"conditions": conditions(seeds), "rows": rows, "fedbucket_and_opacus": verdict}))
+    print(json.dumps({"conditions": describe_conditions(seeds), "rows": rows, "fedbucket_and_opacus": verdict}))
 
 
 @click.command()
@@ -163,18 +163,20 @@ def worker(seeds: int) -> None:
 def main(seeds: int, out: Path, cache: Path, redraw: bool, is_worker: bool) -> None:
     """Measure the accuracy of fedbucket and of Opacus in each round, and draw the curves."""
     if is_worker:
-        worker(seeds)
+        measure_and_print(seeds)
         return
     from benchmarks.privacy.cnn_picture import draw
 
     json_file = out.with_suffix(".json")
     if not redraw:
-        line = ""
+        results_line = ""
         for line in run_worker(opacus_python(cache), "--seeds", str(seeds)):
-            if not line.startswith("{"):
+            if line.startswith("{"):
+                results_line = line
+            else:
                 click.echo(line, nl=False, err=True)
-        # The worker's last line holds the results.
-        json_file.write_text(json.dumps(json.loads(line), indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+        results = json.loads(results_line)
+        json_file.write_text(json.dumps(results, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
     measurements = json.loads(json_file.read_text(encoding="utf-8"))
     out.with_suffix(".svg").write_text(draw(measurements), encoding="utf-8")
     print(json.dumps(measurements, indent=2, ensure_ascii=False))

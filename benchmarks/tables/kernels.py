@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 STUDIES = {"additive": ["--model", "additive"], "private GLM": ["--model", "glm", "--epsilon", "4"]}
 
 
-def time_sums(federation: Path, table: str) -> float:
+def time_sums(federation_file: Path, table_file: str) -> float:
     """Return the CPU seconds of a client's sums over all rounds. PYTHONPATH selects the version of fedbucket."""
     # These are the earlier release's module paths. `fedbucket.aliases` keeps them importable in this version.
     learner_of = import_module("fedbucket.learners.sums.plans").learner_of
@@ -28,11 +28,11 @@ def time_sums(federation: Path, table: str) -> float:
     read_split = import_module("fedbucket.tables.columns").read_split
     sums = import_module("fedbucket.exchange.sums")
 
-    settings = read_federation(federation)
+    settings = read_federation(federation_file)
     assert settings.table is not None
     assert settings.guarantee is not None
     learner = learner_of(settings)
-    split = read_split(table, settings.table, settings.protects_persons)
+    split = read_split(table_file, settings.table, settings.protects_persons)
     state = learner.initial_state()
     seconds = 0.0
     random = np.random.default_rng(0)
@@ -59,11 +59,11 @@ def _run_python(source: Path, folder: Path, *arguments: str) -> str:
 @click.command()
 @click.option("--rows", type=click.IntRange(1000), default=300_000, show_default=True)
 @click.option("--against", default="a625a72c", show_default=True, help="The earlier commit. The default is 0.3.0.")
-@click.option("--study", type=Path, hidden=True)
-def main(rows: int, against: str, study: Path | None) -> None:
+@click.option("--study", "study_to_time", type=Path, hidden=True)
+def main(rows: int, against: str, study_to_time: Path | None) -> None:
     """Print both versions' CPU seconds, and their ratio."""
-    if study:  # this is one of the timed subprocesses that are started below
-        click.echo(time_sums(study / "federation.toml", "site.csv"))
+    if study_to_time:  # this is one of the timed subprocesses that are started below
+        click.echo(time_sums(study_to_time / "federation.toml", "site.csv"))
         return
     # Imported only here, because the earlier release's subprocess has no `benchmarks` on its PYTHONPATH.
     from benchmarks.tables.reading import write_table
