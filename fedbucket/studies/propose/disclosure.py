@@ -29,8 +29,8 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
         yield f"the time grid of {table.survival.time!r}: {times}"
     encoder = table.encoder
     if encoder is not None:
-        unit = "pixels" if encoder.reads == "image" else "tokens"
-        size = f"{encoder.size} {unit}"
+        size_unit = "pixels" if encoder.reads == "image" else "tokens"
+        size = f"{encoder.size} {size_unit}"
         yield f"column {encoder.column!r}: {encoder.reads}s, read at {size} by the encoder {encoder.name!r}"
     if table.person is not None:
         yield f"the name of the person column, {table.person!r}, but none of its values"
@@ -40,9 +40,9 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
         yield f"inclusion criteria: {describe_criteria(table.include)}"
     if table.ignore:
         yield f"the names of the ignored columns: {', '.join(map(repr, table.ignore))}"
-    units = "persons" if settings.protects_persons else "rows"
+    rows_or_persons = "persons" if settings.protects_persons else "rows"
     sizes = ", ".join(f"{entry.id} {entry.examples}" for entry in settings.client)
-    yield f"declared {units}: {sizes}"
+    yield f"declared {rows_or_persons}: {sizes}"
 
 
 def _describe_column(column: Numeric | Category | Date) -> str:
@@ -60,7 +60,8 @@ def _describe_column(column: Numeric | Category | Date) -> str:
 
 
 def _describe_numeric_settings(column: Numeric) -> Iterator[str]:
-    if column.missing not in (None, "column"):  # "column" asks for an indicator instead of a replacement value
+    has_replacement = column.missing not in (None, "column")  # "column" asks for an indicator column instead
+    if has_replacement:
         yield f"missing values count as {column.missing}"
     if column.plausible:
         low, high = column.plausible
