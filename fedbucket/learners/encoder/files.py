@@ -53,6 +53,8 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
     """Return the settings that pin the encoder in a folder, or with this name on the Hub.
 
     Args:
+        reads: the kind of input that the encoder reads.
+        column: the table's column for that input.
         image_side: the typical longer side of the images, in pixels.
 
     Raises:
@@ -65,7 +67,8 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
     elif is_hub_name(name):
         # Check the configuration before the weights are downloaded.
         folder = _download(name, revision=None, files=(CONFIG,))
-        _read_config(name, reads, _read_files(folder, (CONFIG,), name))  # raises for an unsupported encoder
+        config_files = _read_files(folder, (CONFIG,), name)
+        _read_config(name, reads, config_files)  # raises for an unsupported encoder
         folder = _download(name, revision=None, files=(*ENCODER_FILES[reads], *_TEXT_CONFIGS))
         revision = folder.name  # a snapshot's folder is named after its commit
     else:
@@ -153,7 +156,8 @@ def _check_limits(encoder: Encoder, files: Mapping[str, bytes]) -> None:
     try:
         check_sizes(config, encoder.reads, encoder.size)
         if encoder.reads == "text":
-            limit_text_length(_read_json(encoder.name, files[TOKENIZER]), encoder.size)  # only to check the tokenizer
+            tokenizer = _read_json(encoder.name, files[TOKENIZER])
+            limit_text_length(tokenizer, encoder.size)  # raises for an unsupported tokenizer
     except ValueError as error:
         raise TaskError(f"{encoder.name} is refused: {error}. Choose another encoder") from error
     except (AttributeError, LookupError, TypeError, RecursionError) as error:
@@ -264,9 +268,11 @@ def _choose_prefix(settings: Mapping[str, Any]) -> Any:
     if not isinstance(settings.get("prompts"), dict):
         return None
     prompts = {name.lower(): text for name, text in settings["prompts"].items()}
-    # Without a default, this is "none", and the loop skips it like any other name that has no prompt.
-    default_name = str(settings.get("default_prompt_name")).lower()
-    names = [default_name, "classification"]
+    names = []
+    default_name = settings.get("default_prompt_name")
+    if default_name is not None:
+        names.append(str(default_name).lower())
+    names.append("classification")
     if prompts.get("document") or prompts.get("passage"):
         names.append("query")
     for name in names:

@@ -82,13 +82,13 @@ def _split_into_pieces(tensor: Tensor) -> Iterator[Tensor]:
     tensor = tensor.detach()
     if tensor.numel() > _PIECE_ELEMENTS:
         rows_per_piece = _PIECE_ELEMENTS // tensor[0].numel()
-        if rows_per_piece:
+        if rows_per_piece > 0:
             parts = torch.split(tensor, rows_per_piece)
         else:  # even one row is too large, so the recursion splits each row
             parts = tensor.unbind()
         for part in parts:
             yield from _split_into_pieces(part)
-    elif tensor.numel():
+    elif tensor.numel() > 0:
         piece = tensor.cpu().reshape(-1)
         if piece.stride() != (1,):  # viewing the piece as bytes requires the stride 1
             piece = piece.clone(memory_format=torch.contiguous_format)

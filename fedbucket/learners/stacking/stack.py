@@ -54,8 +54,8 @@ class Stack:
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""
         # The trees' scores are standardised. Convert them to the scale of the other two models.
-        boosted = self.boosting.centre + self.boosting.scale * self.boosting.scores(rows)
-        parts = (self.federated.scores(rows), self.additive.scores(rows), boosted)
+        boosting_scores = self.boosting.centre + self.boosting.scale * self.boosting.scores(rows)
+        parts = (self.federated.scores(rows), self.additive.scores(rows), boosting_scores)
         scores = self.intercept
         for weight, part in zip(self.weights, parts, strict=True):
             scores = scores + weight * part
@@ -135,9 +135,9 @@ class StackedTableModel(TableModel):
         local_model = self.predictor.additive
         seen_inputs = set()
         for term in local_model.terms:
-            # These are the estimated rows at each of the input's knots or levels. The last entry is for missing values.
-            row_counts = local_model.mass[term.nodes]
-            if row_counts[:-1].sum() >= 1:
+            row_counts = local_model.mass[term.nodes]  # the estimated rows at each of the input's knots or levels
+            rows_with_value = row_counts[:-1].sum()  # the last entry counts the missing values
+            if rows_with_value >= 1:
                 seen_inputs.add(term.name)
         return seen_inputs
 

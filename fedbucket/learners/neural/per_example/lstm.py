@@ -45,7 +45,8 @@ def lstm(
             state = (initial_hidden[index], initial_cells[index])
             start = index * weights_per_direction
             layer_weights = weights[start : start + weights_per_direction]
-            if direction == 0:
+            is_forward = direction == 0
+            if is_forward:
                 output, hidden, cell = _run_direction(taps, sequence, state, layer_weights, has_biases)
             else:
                 output, hidden, cell = _run_direction(taps, sequence.flip(0), state, layer_weights, has_biases)
@@ -81,8 +82,8 @@ def _run_direction(
     detached_weight, detached_bias = taps.detach_parameters(hidden_weight, hidden_bias)
     if detached_bias is not None:
         input_terms = input_terms + detached_bias
-    # `layer_inputs` should be the hidden states, but the loop below has yet to compute them. Pass a
-    # placeholder, which `taps.record_input` replaces after the loop.
+    # The tap also needs the layer's inputs: the hidden states, which the loop below has yet to compute. So
+    # `layer_inputs` is a placeholder, which `taps.record_input` replaces after the loop.
     input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, layer_inputs=input_terms, gradient=linear_gradient)
 
     hidden, cell = state
