@@ -12,6 +12,8 @@ from fedbucket.tables.formats.raw import typed_text
 from fedbucket.tables.formats.sources import require_readable_width
 from fedbucket.tables.schema.site_split import format_parquet
 
+_MIDNIGHT = time(0, 0)
+
 
 def format_frame(frame: Any, argument: str) -> bytes:
     """Return a data frame as the bytes of a Parquet file, keeping the columns' types.
@@ -115,6 +117,6 @@ def _name_level(level: Any) -> str:
     """Return a category's level as text, in the spelling that is also used when a trained model scores a frame."""
     if isinstance(level, bytes):
         return level.decode(errors="replace")
-    if isinstance(level, datetime) and level.time() == time():  # midnight
+    if isinstance(level, datetime) and level.time() == _MIDNIGHT:
         return str(level.date())
     return "" if level is None else str(level)

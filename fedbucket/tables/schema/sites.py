@@ -41,7 +41,7 @@ _CENTRAL_QUANTILES = (0.1, 0.9)  # the ends of a column's central range
 
 
 class _CentralRange(NamedTuple):
-    """The 10th and the 90th percentile of a column in one file."""
+    """The 10th and the 90th percentile of a column in one file. Ranges sort by `low` first."""
 
     low: float
     high: float
@@ -61,7 +61,7 @@ class Sites:
         self.files = list(files)
         self.detections = _detect_all([Source.of(file, declaration_of(file)) for file in files])
         for detection in self.detections:
-            for name, (_, setting, guess) in detection.ambiguous.items():
+            for name, (_reason, setting, guess) in detection.ambiguous.items():
                 detection.declare(name, **{setting: guess})
 
         first_header = list(self.detections[0].survey.values)  # a survey omits names that the header repeats
@@ -196,7 +196,7 @@ class Sites:
                 return
 
     def _compare_numbers(self, name: str) -> Iterator[str]:
-        """Yield a doubt if a column's numbers have leading zeros, or if two files' usual ranges do not overlap."""
+        """Yield a doubt if a column's numbers have leading zeros, or if two files' central ranges do not overlap."""
         all_texts = chain.from_iterable(self.values(name))
         zero_padded = [text for text in all_texts if re.fullmatch(r"0\d{2,}", text)]
         if zero_padded:
@@ -212,7 +212,7 @@ class Sites:
         if not ranges:
             return
         lowest = min(ranges, key=lambda central_range: central_range.high)
-        highest = max(ranges)  # the range that starts highest: tuples compare by their first field
+        highest = max(ranges)  # the range that starts highest
         if lowest.high < highest.low:
             yield (
                 f"is mostly {lowest.low:g} to {lowest.high:g} in {lowest.file}, and {highest.low:g} to "
@@ -290,15 +290,22 @@ def _detect_all(sources: Sequence[Source]) -> list[Detection]:
         max_rows = rows_within(limits.LARGE_VALUES, len(detections[0].survey.values))
         rows = sum(detection.survey.rows for detection in detections)
         if len(sources) > 1 and rows > max_rows:
-            # Start over with samples. A file that is large by itself has been sampled already, and is not read again.
-            already_sampled = {detection.source: detection for detection in detections if detection.survey.is_large}
-            samples = []
-            for file in sources:
-                if file in already_sampled:
-                    samples.append(already_sampled[file])
-                else:
-                    samples.append(detect(file, files=len(sources)))
-            return samples
+            return _detect_from_samples(sources, detections)
+    return detections
+
+
+def _detect_from_samples(sources: Sequence[Source], earlier_detections: Sequence[Detection]) -> list[Detection]:
+    """Detect each file's format from a sample of its rows.
+
+    An earlier detection is reused if its file is large by itself, because such a file has been sampled already.
+    """
+    already_sampled = {detection.source: detection for detection in earlier_detections if detection.survey.is_large}
+    detections = []
+    for source in sources:
+        if source in already_sampled:
+            detections.append(already_sampled[source])
+        else:
+            detections.append(detect(source, files=len(sources)))
     return detections
 
 
@@ -337,14 +344,15 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
     opposite occurs too: "t" without "f", or "n" without "y", may be a third level.
     """
     present = set(keys) - {""}
-    with_implied_words = set(present)  # below, 0 and 1 add the pair of words that they stand for
+    with_implied_words = set(present)
     if present & _ZERO_ONE:
         yes_no_letters = present & {"y", "n"}
         true_false_letters = present & {"t", "f"}
         has_lone_letter = len(yes_no_letters) == 1 or len(true_false_letters) == 1
         if len(present) <= 2 or has_lone_letter:  # up to two spellings are kept as the levels themselves
             return {}
-        with_implied_words |= {"no", "yes"} if present & _YES_NO else {"false", "true"}
+        words_for_digits = {"no", "yes"} if present & _YES_NO else {"false", "true"}
+        with_implied_words |= words_for_digits
     for pair in (("no", "yes"), ("false", "true")):
         _, index_by_key = index_levels(pair)  # maps every Boolean spelling, such as "y" or "1", to its index in `pair`
         has_both_words = with_implied_words.issuperset(pair)
@@ -409,8 +417,8 @@ def _standardise_levels(texts: Counter[str], spellings: Mapping[str, str]) -> di
 def _find_central_range(numbers: Mapping[float, int]) -> tuple[float, float]:
     """Return the 10th and the 90th percentile, given the number of rows with each value."""
     values = sorted(numbers)
-    totals = np.cumsum([numbers[value] for value in values])
-    num_rows = totals[-1]
+    cumulative_rows = np.cumsum([numbers[value] for value in values])
+    num_rows = cumulative_rows[-1]
     ranks = [share * num_rows for share in _CENTRAL_QUANTILES]
-    low, high = np.searchsorted(totals, ranks).tolist()
-    return values[low], values[high]
+    low_index, high_index = np.searchsorted(cumulative_rows, ranks).tolist()
+    return values[low_index], values[high_index]
