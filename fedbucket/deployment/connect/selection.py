@@ -64,8 +64,8 @@ class Participant:
             candidates = list(filter(self._is_external, agreed))
         elif wanted in agreed:
             candidates = [wanted]
-        else:
-            candidates = [name for name in agreed if name.endswith(f".{wanted}")]  # CONSORTIUM.STUDY
+        else:  # `wanted` may be the second part of a full name, CONSORTIUM.STUDY
+            candidates = [name for name in agreed if name.endswith(f".{wanted}")]
         if not candidates:
             expected = repr(wanted) if wanted else f'a study with trainer = "{EXTERNAL}"'
             problem = (
@@ -75,15 +75,21 @@ class Participant:
             )
             raise SettingsError(self._source, [problem])
 
-        end_times = {name: self._find_end_time(name) for name in candidates}
-        unfinished = [name for name, end_time in end_times.items() if end_time is None]
+        end_times: dict[str, float] = {}
+        unfinished = []
+        for name in dict.fromkeys(candidates):  # without duplicates
+            end_time = self._find_end_time(name)
+            if end_time is None:
+                unfinished.append(name)
+            else:
+                end_times[name] = end_time
         if len(unfinished) > 1:
             raise SettingsError(
                 self._source, [f"takes part in {join_first_few(unfinished, most=8)}: name the study to answer"]
             )
         if unfinished:
             return unfinished[0]
-        return max(end_times, key=lambda name: end_times[name] or 0.0)  # all have finished, so no end time is None
+        return max(end_times, key=lambda name: end_times[name])
 
     def find_settings(self, study: str) -> FederationSettings | None:
         """Return a study's settings, or None before they are published; raises ConsentRefused for another trainer."""

@@ -45,7 +45,7 @@ def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -
         if not any(copies.values()):
             return
 
-        unused_sources = copies.keys() - _list_tables_in_use(client, member)
+        unused_sources = copies.keys() - _list_sources_in_use(client, member)
         for source in unused_sources:
             if isinstance(client.learn, SiteUpdates):
                 client.learn.close_sites(source)  # frees the parsed rows
@@ -61,20 +61,21 @@ def delete_unused_blocks(client: Client, member: "Member | None") -> None:
     blocks = ClientBlocks(client.settings)
     for study in blocks.list_studies():
         try:
-            if not _is_running(client, member, study):
-                if isinstance(client.learn, SiteUpdates):
-                    client.learn.close_study(study)
-                blocks.delete(study)
-                close_clusters()  # disconnects from Dask; the next sum connects again
+            if _is_running(client, member, study):
+                continue
+            if isinstance(client.learn, SiteUpdates):
+                client.learn.close_study(study)
+            blocks.delete(study)
+            close_clusters()  # disconnects from Dask; the next sum connects again
         except (FedbucketError, OSError) as error:
             log.warning("%s: could not check or delete its blocks; the next call tries again: %s", study, error)
 
 
-def _list_tables_in_use(client: Client, member: "Member | None") -> set[str]:
-    tables = set(_list_tables_of_studies(member)) if member else set()
+def _list_sources_in_use(client: Client, member: "Member | None") -> set[str]:
+    sources = set(_list_sources_of_studies(member)) if member else set()
     if any(_is_unfinished(client, agreement) for agreement in client.settings.agreement):
-        tables.add(client.settings.data)  # stand-alone federations read the default table
-    return tables
+        sources.add(client.settings.data)  # stand-alone federations read the default table
+    return sources
 
 
 def _is_unfinished(client: Client, agreement: Agreement) -> bool:
@@ -90,8 +91,8 @@ def _is_running(client: Client, member: "Member | None", study: str) -> bool:
     return not has_ended(member, study)
 
 
-def _list_tables_of_studies(member: "Member") -> Iterator[str]:
-    """Yield the table's location (its `data` setting) for each study whose approval is in force."""
+def _list_sources_of_studies(member: "Member") -> Iterator[str]:
+    """Yield the table's source (its `data` setting) for each study whose approval is in force."""
     for membership in member.client.settings.consortium:
         studies = list_studies(member.state, membership.name)
         for study in drop_closed_studies(member, membership.name, studies):
