@@ -89,8 +89,8 @@ def observe_table(member: Member, settings: FederationSettings, *, with_query: b
         ConsentRefused: the client has no table for the study.
         StoreError, OSError: the table could not be opened.
     """
-    client = select_table(member.client.settings, settings)
-    return _observe(member, client, settings, with_query=with_query)
+    client_settings = select_table(member.client.settings, settings)
+    return _observe(member, client_settings, settings, with_query=with_query)
 
 
 def record_table(member: Member, federation: str, table: BoundTable, approver: str) -> None:
@@ -130,9 +130,11 @@ def complete_bound_table(member: Member, settings: FederationSettings) -> BoundT
     if bound is not None and bound.is_query_known:
         return bound
 
-    declarations = bound.declarations if bound else None
     if bound is None:  # earlier versions knew only the default table
         bound = _observe(member, member.client.settings.with_table(DEFAULT_TABLE), settings, with_query=False)
+        declarations = None
+    else:
+        declarations = bound.declarations
     seen = _create_once(member, str(keys.SeenTable(settings.name, number)), _add_query(member, bound))
     return _with_declarations(seen, declarations)  # the stored record omits the declarations
 
@@ -208,14 +210,16 @@ def is_same_source(folder: Path, first: str, second: str) -> bool:
     return os.path.realpath(folder / first) == os.path.realpath(folder / second)
 
 
-def _observe(member: Member, client: ClientSettings, settings: FederationSettings, with_query: bool) -> BoundTable:
-    sheet = client.file.sheet if client.file else None
+def _observe(
+    member: Member, client_settings: ClientSettings, settings: FederationSettings, with_query: bool
+) -> BoundTable:
+    sheet = client_settings.file.sheet if client_settings.file else None
     table = BoundTable(
-        name=client.table_name,
-        source=client.data,
+        name=client_settings.table_name,
+        source=client_settings.data,
         sheet=sheet,
-        ledger=ledger_for(client, settings),
-        declarations=read_declarations(client.file, settings.table),
+        ledger=ledger_for(client_settings, settings),
+        declarations=read_declarations(client_settings.file, settings.table),
     )
     if with_query:
         return _add_query(member, table)
