@@ -13,7 +13,7 @@ from fedbucket.protocol.records import Metrics
 _REDRAW_SECONDS = 0.1
 _CLEAR = "\r\x1b[K"  # return to the start of the line, and erase it
 _DEFAULT_COLUMNS = 1000  # for a terminal that reports no size
-_MAX_METRICS = 2  # the line shows this many metrics if accuracy is not measured
+_MAX_METRICS = 2  # the line shows at most this many metrics if accuracy is not measured
 _MAX_DOTS = 20  # the line shows one dot per client, unless there are more clients than this
 _LOGGED_PARTS = 5  # without a terminal, the run is divided into this many equal parts, and each ends with a line
 
@@ -43,7 +43,7 @@ class Progress:
         self._metrics: Metrics = {}
         self._drawn_at = 0.0
         self._logged_stages: set[str] = set()
-        self._logged_part = 0  # the latest of the `_LOGGED_PARTS` parts that has been logged
+        self._parts_done_at_last_line = 0
 
     def answered(self, round_: int, clients: Collection[str], asked: Sequence[str]) -> None:
         """Show which of the asked clients have answered, in the order of `asked`."""
@@ -71,8 +71,8 @@ class Progress:
             self._metrics = metrics
         rounds_done = round_ + 1
         parts_done = _LOGGED_PARTS * rounds_done // max(self._rounds, 1)
-        if not self._is_terminal and parts_done > self._logged_part:
-            self._logged_part = parts_done
+        if not self._is_terminal and parts_done > self._parts_done_at_last_line:
+            self._parts_done_at_last_line = parts_done
             tail = self._describe_metrics_and_time(rounds_done, time.monotonic())
             self._write(f"round {rounds_done}/{self._rounds}{tail}\n")
 
@@ -101,12 +101,12 @@ class Progress:
 
     def _draw(self, *lines: str) -> None:
         """Draw the first of `lines` that fits, or else truncate the last, because a wrapped line cannot be erased."""
-        columns = self._columns()
+        columns = self._count_usable_columns()
         fitting = [line for line in lines if len(line) <= columns]
         text = fitting[0] if fitting else lines[-1][:columns]
         self._write(_CLEAR + text)
 
-    def _columns(self) -> int:
+    def _count_usable_columns(self) -> int:
         if self._out is None:
             return _DEFAULT_COLUMNS
         columns = os.get_terminal_size(self._out.fileno()).columns
