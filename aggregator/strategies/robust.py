@@ -41,10 +41,10 @@ def stripe_elements(members: int) -> int:
 
 def gather(members: Sequence[WeightFile], pieces: Sequence[Piece]) -> Matrix:
     """Return the elements of `pieces`, one row per update. The dtype is float32, unless an update uses float64."""
-    dtype = "f4"
+    dtype = "float32"
     for member in members:
         if any(member.layout.tensors[piece.name].dtype == "F64" for piece in pieces):
-            dtype = "f8"
+            dtype = "float64"
     num_elements = sum(piece.count for piece in pieces)
 
     rows = np.empty((len(members), num_elements), dtype)

@@ -48,8 +48,8 @@ class Task:
 
     def parts(self, client: int) -> dict[str, Vector]:
         """Return a client's tensors. Number 0 is the global model."""
-        pieces = np.array_split(vector(client, self.parameters), self.tensors)
-        return {f"layer.{number:04d}": part for number, part in enumerate(pieces)}
+        tensors = np.array_split(vector(client, self.parameters), self.tensors)
+        return {f"layer.{number:04d}": tensor for number, tensor in enumerate(tensors)}
 
 
 # The function to time, and a function that decodes its output into the global model's weights.

@@ -56,6 +56,13 @@ def random_arrays(seed: int, dtypes: Mapping[str, Any], shapes: Mapping[str, tup
     return {name: generator.standard_normal(shape).astype(dtypes[name]) for name, shape in shapes.items()}
 
 
+def random_updates(
+    dtypes: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]], counts: Sequence[int]
+) -> list[tuple[Arrays, int]]:
+    """Return (arrays, count) for each count of examples. The count also serves as the update's seed."""
+    return [(random_arrays(count, dtypes, shapes), count) for count in counts]
+
+
 def all_float32(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Any]:
     return dict.fromkeys(shapes, np.float32)
 
@@ -114,13 +121,14 @@ def test_tensor_order_does_not_matter(seed: int):
         return file_of(arrays, {"seed": str(seed)}, random.sample(sorted(arrays), len(arrays)))
 
     files = [(shuffled(arrays), count) for arrays, count in WEIGHTED_UPDATES]
-    assert average(shuffled(MODEL), files)[0] == file_of(EXPECTED, {"round": "1"})
+    next_model, _ = average(shuffled(MODEL), files)
+    assert next_model == file_of(EXPECTED, {"round": "1"})
 
 
 def test_a_thousand_small_tensors_are_averaged_one_by_one():
     shapes = {f"layer.{number}": (number % 4,) for number in range(1000)}
     model = random_arrays(0, all_float32(shapes), shapes)
-    members = [(random_arrays(seed=count, dtypes=all_float32(shapes), shapes=shapes), count) for count in (1, 2)]
+    members = random_updates(all_float32(shapes), shapes, counts=(1, 2))
     next_model, _ = average(file_of(model, {}), [(file_of(arrays, {}), count) for arrays, count in members], workers=2)
     assert next_model == file_of(arithmetic.mean(members, model), {"round": "1"})
 
@@ -138,7 +146,8 @@ def test_model_keeps_its_dtype_for_any_update_dtype(model_dtype: torch.dtype):
     model = draw(model_dtype) | {"steps": torch.tensor(5), "mask": torch.tensor([True, False])}
     members = [(draw(dtype), count) for dtype, count in zip(DTYPES, (5, 70, 1100, 13), strict=True)]
     files = [(safetensors.torch.save(tensors), count) for tensors, count in members]
-    next_model = safetensors.torch.load(average(safetensors.torch.save(model), files, workers=2)[0])
+    data, _ = average(safetensors.torch.save(model), files, workers=2)
+    next_model = safetensors.torch.load(data)
     for name in ("a", "b"):
         total = torch.zeros(5_003, dtype=torch.float64)
         for tensors, count in members:
@@ -157,7 +166,7 @@ def test_model_may_mix_dtypes():
     dtypes = {"a": np.float16, "b": np.float64, "c": np.float32, "d": np.float16}
     shapes = {"a": (3,), "b": (2, 2), "c": (5,), "d": ()}
     model = random_arrays(0, dtypes, shapes)
-    members = [(random_arrays(seed=count, dtypes=dtypes, shapes=shapes), count) for count in (3, 4)]
+    members = random_updates(dtypes, shapes, counts=(3, 4))
     next_model, _ = average(file_of(model, {}), [(file_of(arrays, {}), count) for arrays, count in members])
     assert next_model == file_of(arithmetic.mean(members, model), {"round": "1"})
 
@@ -166,7 +175,8 @@ def test_model_may_mix_dtypes():
 def test_the_mean_of_the_largest_numbers_is_finite(dtype: type, largest: float):
     arrays = {"w": np.array([largest, -largest, 0.1], dtype)}
     updates = [(file_of(arrays, {}), count) for count in (1, 3, 7_000_000_019)]
-    assert average(file_of(arrays, {}), updates)[0] == file_of(arrays, {"round": "1"})
+    next_model, _ = average(file_of(arrays, {}), updates)
+    assert next_model == file_of(arrays, {"round": "1"})
 
 
 def test_mean_of_one_update_is_that_update():
@@ -233,7 +243,8 @@ def test_averaging_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch, workers:
     monkeypatch.setattr(mean_module, "STRIPE_ELEMENTS", _STRIPE)
     # Allow eight float64 arrays of a stripe's size (its sums and temporaries) per worker, and eight more.
     bound = (workers + 1) * 8 * _STRIPE_BYTES
-    assert bound < 4 * _ELEMENTS  # less than one copy of the model
+    model_bytes = _ELEMENTS * np.dtype(np.float32).itemsize
+    assert bound < model_bytes
     assert peak_of_mean(2, workers) < bound
     assert peak_of_mean(20, workers) < bound
 

@@ -52,7 +52,10 @@ class StepNoise:
         return self.step_size * self.sd * math.sqrt(self.steps)
 
     def signal_to_noise(self, dimension: int) -> float:
-        """Return the bound on the norm of all steps' gradients, TC, divided by the norm of their noise, sd·√(Td)."""
+        """Return the largest possible norm of all steps' summed gradients, divided by the norm of their noise.
+
+        For d = `dimension` weights, this is TC / (sd·√(Td)), which simplifies to C·√(T/d) / sd.
+        """
         return self.clip_norm * math.sqrt(self.steps / dimension) / self.sd
 
     def describe(self, dimension: int) -> str:

@@ -81,8 +81,9 @@ class MulticlassNewton(NoisyNewton):
         # Shorten each class's step to at most `_LONGEST_STEP`.
         step_norms = np.linalg.norm(step, axis=0)
         velocity = step * _LONGEST_STEP / np.maximum(step_norms, _LONGEST_STEP)
-        if fit.fitted_rounds >= PLAIN_STEPS:
-            velocity += np.where(kept_share == 1, _MOMENTUM * fit.velocity, 0.0)  # no momentum after an overshoot
+        if fit.fitted_rounds >= PLAIN_STEPS:  # the first steps have no momentum
+            has_not_overshot = kept_share == 1
+            velocity += np.where(has_not_overshot, _MOMENTUM * fit.velocity, 0.0)
         return {
             **state,
             **self._apply_step(fit, weights, velocity, predicted_decrease),

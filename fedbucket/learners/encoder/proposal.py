@@ -41,7 +41,7 @@ from fedbucket.wording import join_first_few
 
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}
 _MIN_CLASS_PERSONS = 5  # the two largest classes need only this many persons each, instead of `MIN_PERSONS`
-_FEW_CLASSES = 20  # a target with at most this many values may have most of its rows in rare classes
+_FEW_CLASSES = 20  # a target with at most this many values is accepted even if most rows are in rare classes
 _LISTED_CLASSES = 20  # the most classes that a description names
 _SAMPLED_IMAGES = 25  # about this many images per site are measured to choose the resolution
 
@@ -118,7 +118,8 @@ def propose_encoder(
         candidates = [name for name in other_columns if name != target]
         persons = find_persons(sites, candidates, person)
     has_repeated_person = persons is not None and persons.most_rows > 1
-    wants_person_column = bool(person) or has_repeated_person  # `person` is the column that the user named
+    user_named_column = bool(person)
+    wants_person_column = user_named_column or has_repeated_person
     if persons and wants_person_column:
         person_column = persons.column
     else:
@@ -169,6 +170,7 @@ def _find_doubts(sites: Sites, target: str, encoder: Encoder) -> dict[str, str]:
         doubts[target] = target_doubt
     if encoder.reads == "image":
         return doubts
+    # Warn if many texts are in a script (a writing system, such as Thai) that the encoder lacks.
     texts_by_site = map(list, sites.values(encoder.column))
     script_warning = warn_of_script(encoder.name, read_tokenizer(encoder), texts_by_site)
     if script_warning:

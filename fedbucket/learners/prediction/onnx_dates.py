@@ -46,6 +46,8 @@ _WIDTHS = {"%Y": 4, "%y": 2, "%m": 2, "%d": 2, "%H": 2, "%M": 2, "%S": 2}
 _DATE_PART = re.compile("%[YymdbB]")
 _FIELDS = re.compile("((?:%.)+)")  # directives with nothing between them
 _PLACEHOLDER_DATE = datetime(2000, 10, 10, tzinfo=UTC)
+_MARCH = 3
+_DAYS_FROM_MARCH_TO_DECEMBER = 306
 
 
 def can_parse(date_format: str | None) -> bool:
@@ -154,18 +156,19 @@ def _count_months(graph: Graph, numbers: dict[str, str]) -> str:
         since_1969 = graph.op("Mod", graph.op("Add", numbers["%y"], 100 - 69), 100)
         year = graph.op("Add", since_1969, 1969)
     months = graph.op("Add", graph.op("Mul", year, 12), numbers.get("%m", 1))
-    return graph.op("Sub", months, 3)
+    return graph.op("Sub", months, _MARCH)
 
 
 def _days_before(graph: Graph, months: str) -> str:
     """Return the ordinal of the day before each month begins. `months` is a result of `_count_months`."""
     year = graph.op("Div", months, 12)
     month_lengths = [31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 31]  # March to January
-    # 1 March of year 0 lies 306 days before 1 January of year 1, whose ordinal is 1.
-    starts = np.cumsum([0, *month_lengths]) - 306
-    year_start = graph.op("Mul", year, 365)
-    month_start = graph.op("Gather", starts, graph.op("Mod", months, 12))
-    days = graph.op("Add", year_start, month_start)
+    days_since_march = np.cumsum([0, *month_lengths])  # at the start of each month
+    # Ordinals count from January of year 1, so subtract the days that belong to year 0.
+    month_offsets = days_since_march - _DAYS_FROM_MARCH_TO_DECEMBER
+    year_offset = graph.op("Mul", year, 365)
+    month_offset = graph.op("Gather", month_offsets, graph.op("Mod", months, 12))
+    days = graph.op("Add", year_offset, month_offset)
     # Every fourth year has a leap day, except for centuries that are not divisible by 400.
     days = graph.op("Add", days, graph.op("Div", year, 4))
     days = graph.op("Sub", days, graph.op("Div", year, 100))

@@ -43,18 +43,20 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
     raw_count = float(histogram[list(bins)].sum())
     bin_share = len(bins) / len(histogram) if noise_sd else 0.0  # an exact count needs no adjustment
     deviation = raw_count - bin_share * float(histogram.sum())
-    # The count is deviation + bin_share × size, a weighted sum of two independent terms.
-    terms = np.array([deviation, size.value])
     # Subtracting the bins' share of the histogram's total removes that share of their noise variance.
     deviation_variance = noise_sd**2 * len(bins) * (1 - bin_share)
+
+    # `estimate_ratio` divides two weighted sums of independent terms, so write the count and the size in that form.
+    terms = np.array([deviation, size.value])
     variances = np.array([deviation_variance, size.error**2])
-    weights = np.array([1.0, bin_share])
+    count_weights = np.array([1.0, bin_share])  # count = 1 × deviation + bin_share × size
+    size_weights = np.array([0.0, 1.0])  # size = 0 × deviation + 1 × size
+
     share = None
     if exceeds_noise(size):
-        size_weights = np.array([0.0, 1.0])
-        share = estimate_ratio(above=weights, below=size_weights, counts=terms, variances=variances)
-    rows = float(weights @ terms)
-    rows_sd = math.sqrt(weights**2 @ variances)
+        share = estimate_ratio(count_weights, size_weights, terms, variances)  # count / size
+    rows = float(count_weights @ terms)
+    rows_sd = math.sqrt(count_weights**2 @ variances)
     return Count(estimate_from_sd(rows, rows_sd), share)
 
 

@@ -33,8 +33,9 @@ def read_offsets(table: Table, rows: Columns) -> Floats:
     """Return the logarithm of each row's exposure, shape (n, 1); zeros for a model without an exposure column."""
     if table.exposure_column is None:
         return np.zeros((len(rows), 1))
-    # `fmax` replaces a zero, negative or missing exposure by a tiny one, whose logarithm is finite.
-    exposures = np.fmax(rows.values[table.exposure_column], np.exp(-LARGEST_LOG))
+    # Keep the logarithm finite if an exposure is zero, negative or missing. Unlike `maximum`, `fmax` replaces NaN.
+    smallest_exposure = np.exp(-LARGEST_LOG)
+    exposures = np.fmax(rows.values[table.exposure_column], smallest_exposure)
     return np.asarray(np.log(exposures)[:, None], np.float64)
 
 

@@ -29,7 +29,7 @@ class BucketRecorder:
         self._bucket = bucket
         self._progress = progress
         self._list_participants = list_participants
-        self._answers: defaultdict[int, set[str]] = defaultdict(set)
+        self._answers: defaultdict[int, set[str]] = defaultdict(set)  # by round, the clients that have answered
         self._changed = Condition()
 
     def record_event(self, event: ObjectCreated) -> None:
@@ -55,7 +55,7 @@ class BucketRecorder:
         match key:
             case keys.Model(_, model_number) if model_number > 0:
                 finished_round = model_number - 1  # round r produces model r + 1
-                self._progress.evaluated(finished_round, {})  # {}: no metrics
+                self._progress.evaluated(finished_round, metrics={})
             case keys.Receipt(_, round_, client):
                 self._answers[round_].add(client)
                 self._progress.answered(round_, self._answers[round_], self._list_participants(round_))

@@ -38,9 +38,8 @@ _LOG2_STEPS_PER_SD = 6  # σ spans at least 2⁶ = 64 steps; the privacy proof n
 _MAX_DEVIATIONS = 12.0  # in standard deviations: a bound on every draw of the noise
 _MAX_SUM_BITS = 62  # excluding the sign
 _FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt sum with probability 2⁻⁴⁰
-# A client multiplies its noise by a factor slightly above 1, to allow for rounding. The factor stays below this limit
-# as long as z√d ≤ 5·10⁶, for the noise multiplier z and d elements. To cover that factor, the bounds on an honest
-# sum's norm are multiplied by this limit. Applying it to the whole bound, not only to the noise, is conservative.
+# Each client adds slightly more noise than σ, to allow for rounding. This padding is below 1 % as long as z√d ≤ 5·10⁶,
+# for the noise multiplier z and d elements. The bounds on an honest sum's norm are therefore raised by 1 %.
 _MAX_NOISE_PADDING = 1.01
 _NOISELESS_EXPONENT = -32  # the finest step without DP is 2⁻³², at which sums up to 2³¹ fit into 64 bits
 # If the noise is not shared, the step is chosen so that the largest honest sum takes this many of a word's 64 bits. The
@@ -95,9 +94,9 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
     configured_exponent = secure_aggregation(settings).lattice
     exponent = coarsest if configured_exponent is None else configured_exponent
 
-    weights = [weight_of(settings, entry.examples) for entry in settings.client]
-    signal_bound = sum(weights) * settings.guarantee.update_bound(settings.train)
-    noise_bound = _MAX_DEVIATIONS * sd * math.sqrt(len(weights))  # the clients' variances add up
+    client_weights = [weight_of(settings, entry.examples) for entry in settings.client]
+    signal_bound = sum(client_weights) * settings.guarantee.update_bound(settings.train)
+    noise_bound = _MAX_DEVIATIONS * sd * math.sqrt(len(client_weights))  # the clients' variances add up
     sum_exponent = _exponent_above(signal_bound + noise_bound)
     finest = sum_exponent - _MAX_SUM_BITS
     if not finest <= exponent <= coarsest:
@@ -169,7 +168,7 @@ def max_update_sum_norm(settings: FederationSettings, num_examples: Sequence[int
 
     Args:
         num_examples: the declared examples of each client in the sum.
-        elements: d, the number of weights.
+        elements: d, the number of model parameters.
     """
     if settings.guarantee is None:
         return math.inf
@@ -196,7 +195,7 @@ def masked_bound(settings: FederationSettings, num_examples: int, elements: int)
     """Return the L2 norm to which a client clips its noised difference, if the clients do not share the noise.
 
     Args:
-        elements: the number of weights. With 1, the result bounds each single weight.
+        elements: the number of model parameters. With 1, the result bounds each single element.
     """
     assert settings.guarantee is not None, "only a federation with a guarantee bounds its updates"
     return settings.guarantee.masked_bound(settings.train, settings.rounds, num_examples, elements)

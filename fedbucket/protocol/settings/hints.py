@@ -74,7 +74,8 @@ def line_of(text: str, path: Path) -> int | None:
             if section in targets:
                 section_line = number
         elif assignment:
-            key = tuple(assignment[1].split("."))
+            dotted_name = assignment.group(1)
+            key = tuple(dotted_name.split("."))
             if section + key in targets:
                 return number
     return section_line
@@ -91,7 +92,8 @@ def _suggest_name(schema: Mapping[str, Any], path: Path) -> str | None:
     name = str(path[-1])
     section_path = path[:-1]
     valid_names = set(_list_valid_names(schema, section_path))
-    if name in valid_names:  # from another variant of the section: [privacy] has different settings per mechanism
+    # A rejected name may be valid in another variant of its section: [privacy] has different settings per mechanism.
+    if name in valid_names:
         return f'"{name}" belongs to a different choice in [{path[0]}]'
     top_level_names = _list_valid_names(schema, path=())
     if section_path and name in top_level_names:

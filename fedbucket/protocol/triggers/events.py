@@ -21,8 +21,8 @@ _EVENTARC_CREATED = "google.cloud.storage.object.v1.finalized"
 _AZURE_CREATED = "Microsoft.Storage.BlobCreated"
 _S3_CREATED = "ObjectCreated:"
 _S3_TEST = "s3:TestEvent"  # sent once, when a notification is configured
-_MAX_QUOTED = 80  # characters of a value in an error message
-_SHORTENED_LENGTH = 77  # characters that are kept of a longer value
+_MAX_QUOTED = 80  # an error message quotes a value in full up to this many characters
+_SHORTENED_LENGTH = 77  # a longer value is cut to this many characters, followed by "…"
 
 _AZURE_ACCOUNT = re.compile(r".*/storageAccounts/([a-z0-9]{3,24})", re.IGNORECASE | re.ASCII)
 _AZURE_BLOB = re.compile(r"/blobServices/default/containers/([^/]+)/blobs/(.+)", re.DOTALL)

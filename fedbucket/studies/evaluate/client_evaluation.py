@@ -52,7 +52,8 @@ def evaluate_global_model(
 
     site = open_agreed_site(settings, SiteAccess(client, folder, cache))
     model = site.open_model(parent.read(str(keys.Model(federation, newest_round)), limit=ANY_SIZE))
-    if settings.uses_sums and settings.table is not None and not settings.table.holds_out_rows:
+    is_fitted_on_all_rows = settings.uses_sums and settings.table is not None and not settings.table.holds_out_rows
+    if is_fitted_on_all_rows:
         in_sample = site.score_own_rows(model)
         if in_sample is None:
             raise TaskError(f"{client.data}: expected complete rows (for survival, with an event) to score, got none")
@@ -82,5 +83,6 @@ def evaluate_global_model(
         alone_boosting=site.score_predictor(table_models.boosting) if table_models else None,
         best_alone=site.score_predictor(table_models.better) if table_models else None,
         constant=site.score_constant(),
+        # If the local-only models were fitted on a sample of the rows, warn of that too.
         notices=(*notices, *warn_of_samples({client.id: site.sampled_share})),
     )

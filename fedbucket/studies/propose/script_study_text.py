@@ -85,8 +85,8 @@ def _list_normalisation_notices(weights: Weights) -> Iterator[Notice]:
         yield Notice("task-remark", describe_treatments(treatments), remedy="Load the result with load_into(model).")
 
 
-def _describe_quorum(settings: FederationSettings, option: str) -> str:
-    """Describe the quorum. If it needs all sites and one fewer would be valid, suggest that with `option`."""
+def _describe_quorum(settings: FederationSettings, quorum_option: str) -> str:
+    """Describe the quorum. If it needs all sites and one fewer would be valid, suggest that with `quorum_option`."""
     sites = len(settings.client)
     quorum = settings.round.quorum
     if settings.uses_dp:
@@ -102,7 +102,7 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
     lower_quorum = sites - 1
     if any(secure_aggregation.contradictions(clients=sites, quorum=lower_quorum)):
         return text
-    text += f". {option}{lower_quorum} tolerates one absent site"
+    text += f". {quorum_option}{lower_quorum} tolerates one absent site"
     if settings.shares_noise:
         return f"{text}, with more noise"
     return text

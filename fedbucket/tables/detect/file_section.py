@@ -61,7 +61,8 @@ def place_headings(text: str, table: str) -> str:
     """Rewrite each heading `[file…]` in a text as `[tables.NAME.file…]`, unless `table` is the default one."""
     if table == DEFAULT_TABLE:
         return text
-    return re.sub(r"\[file(?=[.\]])", f"[tables.{table}.file", text)
+    heading_start = r"\[file(?=[.\]])"  # "[file", if "." or "]" follows
+    return re.sub(heading_start, f"[tables.{table}.file", text)
 
 
 def update_declaration(text: str, declared: FileFormat, table: str = DEFAULT_TABLE) -> str:
@@ -70,14 +71,15 @@ def update_declaration(text: str, declared: FileFormat, table: str = DEFAULT_TAB
     Only settings that differ from the defaults are written. Comments and all other settings are kept.
     """
     document: Any = tomlkit.parse(text)
+    non_defaults = declared.model_dump(mode="json", exclude_defaults=True)
     if table != DEFAULT_TABLE:
-        _merge(document["tables"][table], {"file": declared.model_dump(mode="json", exclude_defaults=True)})
+        _merge(document["tables"][table], {"file": non_defaults})
         return tomlkit.dumps(document)
     if "file" not in document:
         ending = "\r\n" if "\r\n" in text else "\n"
         section = f"\n\n{format_declaration(declared)}"
         return text.rstrip("\r\n") + section.replace("\n", ending)
-    _merge(document["file"], declared.model_dump(mode="json", exclude_defaults=True))
+    _merge(document["file"], non_defaults)
     return tomlkit.dumps(document)
 
 

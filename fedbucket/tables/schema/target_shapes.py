@@ -21,7 +21,7 @@ from fedbucket.tables.schema.value_counts import ValueCounts
 _WORD_START = r"(^|[\W_])"
 _CLASS_WORD = "stage|grade|class|digit|category|type|ecog"
 _CLASS_NAME = re.compile(f"(?i){_WORD_START}({_CLASS_WORD})$")  # such as tumour_stage, but not postage
-_LARGEST_COUNT = 50  # among a few small integers, a value above this limit is taken for a code, such as 99
+_LARGEST_COUNT = 50  # a larger value is probably a code, such as 99 for "unknown", so its column is not a count
 
 # A count has the values 0 to k without a gap. Its *tail* is the values from the most frequent one, the mode, up to k.
 _TAIL_SHARE = 0.04  # at most this share of the rows has the value k
@@ -77,7 +77,8 @@ def _has_declining_tail(frequencies: Sequence[int], total: int) -> bool:
     # The last value is exempt, as it may stand for "k or more".
     for earlier, later in pairwise(tail[:-1]):
         standard_error = math.sqrt(earlier + later)
-        if later > earlier + 3 * standard_error:
+        tolerated_rise = 3 * standard_error
+        if later > earlier + tolerated_rise:
             return False
     return True
 
@@ -140,6 +141,7 @@ def has_dominant_outliers(by_site: Sequence[Counter[float]]) -> bool:
     if not positive:
         return False
     total = sum(value * rows for value, rows in positive.items())
-    threshold = _OUTLIER_FACTOR * total / positive.total()  # a multiple of the mean positive amount
+    num_rows = positive.total()
+    threshold = _OUTLIER_FACTOR * total / num_rows
     outlying = sum(value * rows for value, rows in positive.items() if value > threshold)
     return outlying > _OUTLIER_SHARE * total

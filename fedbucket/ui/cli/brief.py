@@ -58,8 +58,8 @@ def format_summary(headline: str, fields: Mapping[str, str]) -> Iterator[str]:
 def format_command(prefix: str, words: Sequence[str]) -> list[str]:
     """Return a shell command after a prefix such as "next: ", continued on further lines if it is long."""
     parts = [shlex.quote(words[0])]
-    for before, word in pairwise(words):
-        if before.startswith("--"):  # the word may be this option's value, so keep both on one line
+    for previous_word, word in pairwise(words):
+        if previous_word.startswith("--"):  # the word may be this option's value, so keep both on one line
             parts[-1] += f" {shlex.quote(word)}"
         else:
             parts.append(shlex.quote(word))

@@ -101,8 +101,13 @@ def _read_request(members: Members) -> StudyRequest:
     if not read_field("new_name"):
         raise RequestError("name", "is missing")
     # The form has its own fields for ε and the rounds, and a box "other settings" for lines of SETTING=VALUE.
-    field_settings = [f"{path}={read_field(path)}" for path in ("privacy.epsilon", "rounds") if read_field(path)]
-    changes = proposals.read_other_settings([*field_settings, *read_field("settings").splitlines()])
+    lines = []
+    for path in ("privacy.epsilon", "rounds"):
+        value = read_field(path)
+        if value:
+            lines.append(f"{path}={value}")
+    lines += read_field("settings").splitlines()
+    changes = proposals.read_other_settings(lines)
     _require_consistent_fields(changes)
     included = proposals.read_included()
     member_ids = members.signing_keys.keys()
@@ -112,7 +117,7 @@ def _read_request(members: Members) -> StudyRequest:
         purpose=read_field("purpose") or None,
         changes=changes,
         without=without,
-        including=included,  # brings back any that the earlier study left out
+        including=included,  # restores selected members that the earlier study left out
     )
 
 

@@ -18,10 +18,14 @@ def split_numeric_table(inputs, targets, classes):
     """Return the schema, the training rows and the test rows, half each. `classes = 0` means a numeric target."""
     values = {f"x{index:02}": column for index, column in enumerate(inputs.T.astype(float))}
     rows = columns_of(**values, y=targets)
-    return table_of(dict.fromkeys(values, NUMERIC), classes), rows.take(slice(0, None, 2)), rows.take(slice(1, None, 2))
+    table = table_of(dict.fromkeys(values, NUMERIC), classes)
+    even_rows = rows.take(slice(0, None, 2))
+    odd_rows = rows.take(slice(1, None, 2))
+    return table, even_rows, odd_rows
 
 
 def draw_events(log_odds, generator):
+    """Return Booleans that are True with the probability sigmoid(log_odds)."""
     return log_odds + generator.logistic(size=len(log_odds)) > 0
 
 
@@ -30,9 +34,8 @@ def input_matrix(rows):
 
 
 def predict_logistic(train, test):
-    model = make_pipeline(StandardScaler(), LogisticRegression(max_iter=1000)).fit(
-        input_matrix(train), train.values["y"]
-    )
+    model = make_pipeline(StandardScaler(), LogisticRegression(max_iter=1000))
+    model.fit(input_matrix(train), train.values["y"])
     return model.predict_proba(input_matrix(test))
 
 
@@ -103,8 +106,8 @@ def test_multiclass_fit_is_close_to_logistic_regression(generator):
     logits = 1.5 * inputs[:, :4] + [1, 0, 0, -1]
     labels = (logits + generator.gumbel(size=logits.shape)).argmax(axis=1)  # samples from the softmax of the logits
     table, train, test = split_numeric_table(inputs, labels, classes=4)
-    pooled = log_loss(test.values["y"], predict_logistic(train, test))
-    assert log_loss(test.values["y"], predict_private(table, train, test)) < pooled + 0.04
+    reference_loss = log_loss(test.values["y"], predict_logistic(train, test))
+    assert log_loss(test.values["y"], predict_private(table, train, test)) < reference_loss + 0.04
 
 
 def test_a_small_real_table_gives_a_useful_private_model():
@@ -172,9 +175,9 @@ def test_unconverged_fit_warns(epsilon, generator):
 
 
 def test_model_no_better_than_a_constant_warns(generator):
-    table, train, held_out = split_numeric_table(
-        generator.normal(size=(6000, 3)), generator.random(6000) < 0.4, classes=2
-    )
+    inputs = generator.normal(size=(6000, 3))
+    unrelated_events = generator.random(6000) < 0.4
+    table, train, held_out = split_numeric_table(inputs, unrelated_events, classes=2)
     _, state = fit(table, train, held_out=held_out)
     assert "constant" in list_warnings(table, state)[0]
 

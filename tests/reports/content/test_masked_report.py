@@ -34,11 +34,12 @@ def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
 
 def test_faults_are_listed_by_round_and_client() -> None:
     report = page(masked())
-    unnumbered_rows = [row[1:] for row in report.rows if len(row) > 1]
-    # One row per round: who was masked, who unmasked the sum, the time taken, and the faults.
-    rows = [row for row in unnumbered_rows if row[0].startswith(("all five", "nobody"))]
-    assert rows[0] == ["all five sites", "all but client-05", "0.50 s", "none"]
-    faults = [row[3] for row in rows[:5]]
+    rows = [row[1:] for row in report.rows if len(row) > 1]  # the rows of all tables, without their first cell
+    # Select the table of secure aggregation. After a round's number, it shows who was masked, who unmasked the sum,
+    # the time taken, and the faults.
+    masking_rows = [row for row in rows if row[0].startswith(("all five", "nobody"))]
+    assert masking_rows[0] == ["all five sites", "all but client-05", "0.50 s", "none"]
+    faults = [fault for _masked, _unmasked_by, _duration, fault in masking_rows[:5]]
     assert faults[2] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"
     assert (
         faults[4]

@@ -70,7 +70,7 @@ class Federation:
         privacy = self.settings.privacy
         if not isinstance(privacy, NoPrivacy):
             for client, state in self.states.items():
-                self._account(client, state).open(privacy.unit, privacy.adjacency, bytes(32))  # a fixed nonce
+                self._account(client, state).open(privacy.unit, privacy.adjacency, nonce=bytes(32))
         self.learners = {}
         for client in self.settings.roster:
             client_metrics = partial(metrics, client) if metrics else None
@@ -169,7 +169,7 @@ class Federation:
             ticket = keys.parse(event.key)
             client = event.bucket  # an inbox is named after its client
             round_ = getattr(ticket, "round", None)  # None for a key that names no round
-            self._answer(client, round_, client_rounds.handle, event)
+            self._run_client_handler(client, round_, client_rounds.handle, event)
 
     def sweep(self) -> None:
         """Fire the timers of the parent and of every client."""
@@ -188,7 +188,7 @@ class Federation:
         """Fire a client's timer."""
         if client not in self.offline:
             current_round = newest_model(self.parent_bucket, self.settings.name)
-            self._answer(client, current_round, client_rounds.sweep)
+            self._run_client_handler(client, current_round, client_rounds.sweep)
 
     def restore(self, objects: Mapping[str, bytes]) -> None:
         """Restore the parent bucket from a backup. Versions and times are new, and pending events are lost."""
@@ -277,9 +277,9 @@ class Federation:
 
         if not isinstance(self.settings.privacy, NoPrivacy):
             for client, state in self.states.items():
-                self._assert_paid(client, state)
+                self._assert_charged_once(client, state)
 
-    def _assert_paid(self, client: str, state: Bucket) -> None:
+    def _assert_charged_once(self, client: str, state: Bucket) -> None:
         """Assert that no round is charged twice, and that each stored update names its round's ledger entry."""
         _, charges, hashes = self._account(client, state).read()
         digest_by_round = {}
@@ -315,7 +315,9 @@ class Federation:
         if retries and not done:
             self.events.append(event)
 
-    def _answer(self, client: str, round_: int | None, handler: Callable[..., None], *arguments: ObjectCreated) -> None:
+    def _run_client_handler(
+        self, client: str, round_: int | None, handler: Callable[..., None], *arguments: ObjectCreated
+    ) -> None:
         """Run a client's handler, or the replacement that `overrides` has for this round."""
         replacement = self.overrides.get((client, round_))
         if replacement is not None:
@@ -324,12 +326,11 @@ class Federation:
             handler(self.client(client), *arguments)
 
     def _bucket(self, name: str) -> Bucket:
-        # A redelivery has the id of the first delivery. Keys are written once, so the key can serve as that id.
-        return Bucket(
-            self.clock,
-            f"memory://{name}",
-            lambda key: self.events.append(ObjectCreated(name, key, f"{name}:{key}")),
-        )
+        def queue_event(key: str) -> None:
+            # A redelivery has the id of the first delivery. Keys are written once, so the key can serve as that id.
+            self.events.append(ObjectCreated(name, key, id=f"{name}:{key}"))
+
+        return Bucket(self.clock, f"memory://{name}", created=queue_event)
 
     def _open_inbox(self, url: str) -> Store:
         return self.watch(self.inboxes[url.removeprefix("gs://")])

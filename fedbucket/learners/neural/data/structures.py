@@ -87,6 +87,7 @@ def _map_parts(function: Callable[..., Any], first: Any, *others: Any) -> Any:
             mapped[key] = function(value, *counterparts)
         if not isinstance(first, dict) or type(first) is dict:
             return mapped
+        # `first` is of a subclass of dict, and the result must have the same class.
         if all(isinstance(key, str) for key in mapped):
             return type(first)(**mapped)  # a model output of Hugging Face forbids update()
         container = copy(first)
@@ -235,11 +236,10 @@ def call_model(module: Module, inputs: Any) -> Any:
 def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]:
     """Return the names of forward()'s parameters, how many it takes by position, and whether it has **kwargs."""
     try:
-        parameters = [
-            parameter for parameter in inspect.signature(forward).parameters.values() if parameter.name != "self"
-        ]
+        signature = inspect.signature(forward)
     except (TypeError, ValueError):  # compiled code has no signature, so assume one positional parameter
         return set(), 1, False
+    parameters = [parameter for parameter in signature.parameters.values() if parameter.name != "self"]
     kinds = [parameter.kind for parameter in parameters]
     if inspect.Parameter.VAR_POSITIONAL in kinds:
         positional_count = float("inf")

@@ -88,11 +88,15 @@ def _extrapolate(counts: Floats, noise_sd: float, rows_beyond: float) -> float:
     if open_ended_bin in clear_bins:
         return np.inf
     next_counts = np.maximum(counts[clear_bins + 1], 0)
-    # Noise may hide rows in the next bin, so add a margin to its count.
-    # `min_tail_ratios` is then a lower bound on the ratio (rows beyond this edge) / (rows beyond the next edge).
-    min_tail_ratios = 1 + counts[clear_bins] / (next_counts + _HIDDEN_ROWS_SDS * noise_sd)
-    log_widths = np.log(TAIL_EDGES[clear_bins + 1] / TAIL_EDGES[clear_bins])
-    pareto_indices = np.clip(np.log(min_tail_ratios) / log_widths, *_PARETO_INDEX_LIMITS)
+    # The Pareto index follows from the ratio (rows beyond this edge) / (rows beyond the next edge). Counting only this
+    # bin and the next one, that ratio is (count + next count) / next count = 1 + count / next count.
+    # Noise may hide rows in the next bin, so add a margin to its count. This errs towards a heavier tail.
+    next_counts_with_margin = next_counts + _HIDDEN_ROWS_SDS * noise_sd
+    tail_ratios = 1 + counts[clear_bins] / next_counts_with_margin
+    edge_ratios = TAIL_EDGES[clear_bins + 1] / TAIL_EDGES[clear_bins]
+    # Solve tail ratio = (edge ratio)^index for the index.
+    pareto_indices = np.clip(np.log(tail_ratios) / np.log(edge_ratios), *_PARETO_INDEX_LIMITS)
+
     tail_rows = counts[clear_bins] + next_counts
     # In a Pareto tail, tail_rows × (edge / x)^index rows exceed x. Solve for the x that `rows_beyond` rows exceed.
     # The tail starts at the edge, so x stays there if the tail has fewer than `rows_beyond` rows.

@@ -71,7 +71,7 @@ class Criterion(Document):
             yield "expected at most one lower and one upper bound"
         elif len(self.bounds) == 2:
             low, high = map(bound_value, self.bounds.values())  # `COMPARISONS` lists the lower bounds first
-            num_strict_bounds = len({"above", "below"} & self.bounds.keys())
+            num_strict_bounds = sum(name in ("above", "below") for name in self.bounds)
             if kind == "date":  # dates are whole days, so each strict bound excludes one day
                 admitted_days = high - low + 1 - num_strict_bounds
                 is_empty = admitted_days < 1

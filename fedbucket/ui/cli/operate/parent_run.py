@@ -53,13 +53,13 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
         if not has_succeeded:
             raise SystemExit(FAILED)
 
-        study = None if until is None else find_study(aggregator.store, until)
-        if study is not None:
-            if study not in list_finished(aggregator.store):  # with --once, it may not even have started
-                return
-            exit_status = report_federations(aggregator.store, [study])
-        else:
+        awaited_study = None if until is None else find_study(aggregator.store, until)
+        if awaited_study is None:
             exit_status = report_outcomes(aggregator.store, finished_before)
+        elif awaited_study in list_finished(aggregator.store):
+            exit_status = report_federations(aggregator.store, [awaited_study])
+        else:
+            return  # with --once, the study may still be running, or may not have started
         raise SystemExit(exit_status)
 
 

@@ -24,7 +24,9 @@ class SlowRows:
 
     def __getitem__(self, index):
         self.reads += 1
-        return torch.full((2,), index % 2 + float(self.draw())), index % 2
+        label = index % 2
+        inputs = torch.full((2,), label + float(self.draw()))
+        return inputs, label
 
 
 def estimate(rows, settings):
@@ -43,9 +45,8 @@ def estimate(rows, settings):
 def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
     """A full-batch round ("example") makes two passes: one for the digest of the rows, and one for the gradient."""
     rows = SlowRows()
-    assert estimate(rows, study(privacy, ROWS, **train)).seconds == pytest.approx(
-        passes * ROWS * rows.seconds, rel=0.12
-    )
+    estimated = estimate(rows, study(privacy, ROWS, **train))
+    assert estimated.seconds == pytest.approx(passes * ROWS * rows.seconds, rel=0.12)
     assert rows.reads < ROWS / 10
 
 

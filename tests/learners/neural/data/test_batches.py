@@ -54,9 +54,11 @@ def test_batches_are_those_of_a_plain_loader(dataset: Dataset[Any], options: Any
 def test_the_next_epoch_is_in_the_order_of_a_plain_loader():
     plain = shuffled_options(ROWS)
     ours = shuffled_options(ROWS)
-    for loader, options in ((DataLoader, plain), (batches, ours)):
-        for _ in range(2):
-            assert len(list(loader(ROWS, **options))) == 11  # 103 rows in batches of 10
+    num_batches = 11  # 103 rows in batches of 10
+    for _epoch in range(2):
+        assert len(list(DataLoader(ROWS, **plain))) == num_batches
+        assert len(list(batches(ROWS, **ours))) == num_batches
+    # The generator's state determines the next epoch's order.
     assert torch.equal(plain["generator"].get_state(), ours["generator"].get_state())
 
 
@@ -67,7 +69,7 @@ def test_augmented_rows_are_not_sliced_from_memory():
 def test_mixed_shapes_are_loaded_by_row_except_under_example_privacy():
     task = SimpleNamespace(path="task.py", has_own_collate=False, split_example=lambda example, _: example)
     mixed = ConcatDataset([ROWS, TensorDataset(torch.zeros(2, 7), torch.arange(2))])
-    (parts,) = load_batches(task, mixed, batch_size=200)
+    (parts,) = load_batches(task, mixed, batch_size=200)  # a single batch, with one part for each shape
     assert [part.inputs.shape for part in parts] == [(103, 5), (2, 7)]
     with_one_wider_row = Subset(mixed, range(len(ROWS) + 1))
     with pytest.raises(TaskError, match="rows of one shape"):
