@@ -90,3 +90,14 @@ def test_pytorch_table_model_gets_boosting_baselines(tmp_path):
     assert large["gains_over_best_alone"]["r2"]["high"] < 0
     assert summary["metrics"]["alone_boosting"]["a"]["r2"] > 0.8
     assert small["metrics"]["best_alone"] == small["metrics"]["alone"]  # 9 rows are too few for boosting
+
+
+@pytest.mark.parametrize(("options", "is_marked"), [((), True), (("--no-privacy",), False)])
+def test_seeds_of_a_private_study_mark_their_exact_metrics(tmp_path, monkeypatch, options, is_marked):
+    monkeypatch.chdir(tmp_path)
+    rows = np.random.default_rng(0).uniform(-1, 1, (600, 2))
+    np.savetxt("rows.csv", rows, fmt="%.3f", delimiter=",", header="x,y", comments="")
+    cli("new", "study", *options, "--sites", 2, "--from", "rows.csv")
+    printed = cli("run", "study/federation.toml", "--simulate", "--rounds", 2, "--seeds", 2).stdout
+    has_mark = "are exact figures, not covered by ε" in printed
+    assert has_mark == is_marked

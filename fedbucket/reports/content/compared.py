@@ -219,19 +219,15 @@ def _format_setting(value: object) -> str:
 @renamed_arguments(found="comparison")
 def notes(comparison: Compared) -> Sequence[str]:
     """Return the notes that qualify the table of results."""
-    lines = []
-    for run_name, entry in comparison.runs.items():
-        lines += [f"{run_name}: {notice}" for notice in entry.notices]
-    for run_name, entry in comparison.runs.items():
-        in_consortium = bool(entry.run.purpose)  # only a consortium's study states a purpose
-        if in_consortium and not entry.run.finished:
-            lines.append(f"{run_name}: has not finished")
+    lines = _list_run_notes(comparison)
     if any(entry.errors for entry in comparison.runs.values()):
         lines.append("± is one standard error of a model's own evaluation on the sites' held-out rows.")
     if set(comparison.settings) == {"train.seed"} and comparison.metrics:
         lines.append(_describe_seed_spread(comparison))
     if any(entry.run.by_client and not entry.run.results for entry in comparison.runs.values()):
         lines.append("Without a common test set, metrics are means over the sites' held-out rows.")
+    if any(_has_unprotected_metrics(entry) for entry in comparison.runs.values()):
+        lines.append("Metrics from the sites' rows without ± are exact figures, not covered by ε.")
     if any(entry.gains for entry in comparison.runs.values()):
         lines.append(
             "Gains have 95 % intervals, from scoring the runs on the same test rows. Gains in accuracy are in "
@@ -242,6 +238,30 @@ def notes(comparison: Compared) -> Sequence[str]:
     if any(entry.spent and not entry.spent.agreed for entry in comparison.runs.values()):
         lines.append("ε is the largest that any site spent.")
     return lines
+
+
+def _list_run_notes(comparison: Compared) -> list[str]:
+    """Return the notes that concern a single run, each with the name of that run."""
+    lines = []
+    for run_name, entry in comparison.runs.items():
+        lines += [f"{run_name}: {notice}" for notice in entry.notices]
+    for run_name, entry in comparison.runs.items():
+        in_consortium = bool(entry.run.purpose)  # only a consortium's study states a purpose
+        if in_consortium and not entry.run.finished:
+            lines.append(f"{run_name}: has not finished")
+    return lines
+
+
+def _has_unprotected_metrics(entry: ComparedRun) -> bool:
+    """Return whether a run with differential privacy shows metrics of the sites' rows that have no noise."""
+    if entry.spent is None or not entry.metrics:
+        return False
+    are_from_evaluation_round = bool(entry.errors)
+    are_from_test_set = bool(entry.run.results)
+    if are_from_evaluation_round or are_from_test_set:
+        return False
+    is_scored_locally = bool(entry.run.by_client)
+    return is_scored_locally or entry.run.shares_metrics_openly
 
 
 def _describe_seed_spread(comparison: Compared) -> str:
