@@ -495,4 +495,5 @@ def test_member_of_another_tenant_needs_no_inbox(parties, monkeypatch):
     assert read_members(open_store(f"{account}/hub"), "renal").members[0].inbox is None
 
     parties.run("hub", "admit --remove turin --auto-approve")
-    assert root.read_outputs("cards") == [{}]
+    (cards,) = root.read_outputs("cards")
+    assert cards == {}

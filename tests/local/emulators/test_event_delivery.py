@@ -304,7 +304,8 @@ def test_azure_event_has_the_fields_of_event_grid(only_azure: Cloud) -> None:
 
 
 def test_large_object_triggers_once_when_complete(cloud: Cloud) -> None:
-    mebibytes = 65 if cloud.name == "azure" else 9  # above the sizes at which the SDKs would split it
+    """Cloud Storage gets the object in parts. Azure gets one Put Blob, even above the 64 MiB where its SDK splits."""
+    mebibytes = 65 if cloud.name == "azure" else 9
     size = mebibytes * 2**20
     with Router() as router:
         cloud.subscribe(router)
