@@ -61,7 +61,10 @@ def infer_train_config(client: ast.Module, server: ast.Module, run_config: Mappi
     Values are read from the server's source, if they are constants or entries of the run config there. For a key that
     only the client mentions, the run config is searched for a synonym: "lr" gets the value of "learning-rate".
     """
-    sent_entries = dict(_list_sent_entries(server))
+    sent_values: dict[str, list[Any]] = {}  # None stands for a value that the source does not show
+    for key, expression in _list_sent_entries(server):
+        value = _resolve(expression, server, run_config)
+        sent_values.setdefault(key, []).append(value)
     normalized_config = {_normalize_key(name): value for name, value in run_config.items()}
     # Any string in the client's source may be a key that it reads from the config.
     constants = {_string_constant(node) for node in ast.walk(client)}
@@ -69,14 +72,15 @@ def infer_train_config(client: ast.Module, server: ast.Module, run_config: Mappi
 
     train_config = {}
     for key in client_strings:
-        if key in run_config or key in sent_entries:
+        if key in run_config or key in sent_values:
             continue
         if _normalize_key(key) in normalized_config:
             train_config[key] = normalized_config[_normalize_key(key)]
-    for key, expression in sent_entries.items():
-        value = _resolve(expression, server, run_config)
-        if value is not None:
-            train_config[key] = value
+    for key, values in sent_values.items():
+        first_value = values[0]
+        is_constant = all(value == first_value for value in values)  # a server may send another value in later rounds
+        if is_constant and first_value is not None:
+            train_config[key] = first_value
     return train_config
 
 
