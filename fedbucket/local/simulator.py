@@ -59,7 +59,6 @@ class Simulator(Executor):
         batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
         self._seconds_per_job = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
         self._forked_batches = 0
-        # `kind` is the kind of learner, such as PyTorch.
         self._original_threads = self._sites.kind.get_threads()
         self._sites.kind.set_threads(1)  # as in a worker process, because more threads would round sums differently
         gc.freeze()  # otherwise each collection would scan all imports and all clients' settings

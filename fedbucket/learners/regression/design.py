@@ -242,7 +242,7 @@ class Design:
     def balanced_matrix(self, state: State, parsed: Parsed) -> Floats:
         """Return the terms, shape (terms, n), with indicators standardised as if all levels were equally frequent.
 
-        With two levels, an indicator is then −1 or 1 instead of 0 or 1. Fits with differential privacy use this matrix.
+        With two levels, an indicator is then −1 or 1 instead of 0 or 1. `ClippedLearner` uses this matrix.
         """
         return self._multiply_factors(state, parsed, self._balanced_centre_and_scale)
 

@@ -147,8 +147,7 @@ def plan_statistics_study(
     content = json.loads(settings.to_bytes())
     _remove_training_settings(content)
     if guarantee is not None:
-        # Override the values that were set for training. A row adds a norm of at most 1 to a sum of counts, and
-        # debias = "exact" keeps the noised counts unbiased.
+        # Sums ignore `clip_norm` and `debias`. Reset them, so that the training's values do not enter the study's name.
         content["privacy"] |= {"epsilon": epsilon, "clip_norm": 1.0, "debias": "exact"}
 
     model = "counts" if only_counts else "statistics"

@@ -54,7 +54,7 @@ class BoostedTrees:
         forest = Forest.from_state(schedule, state, count_steps(schedule, state, "kept_steps"))
         stored = TreesState(state)
         # Sort the cuts and limit the scale exactly as the clients do during the fit (`histograms.py`).
-        cuts = np.sort(stored.cuts, axis=1)
+        cuts = np.sort(stored.cuts, axis=1)  # shape (numeric inputs, cuts)
         scale = max(stored.target_scale, MIN_TARGET_SCALE)
         return cls(table, forest, cuts, stored.target_centre, scale)
 

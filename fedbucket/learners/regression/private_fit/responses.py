@@ -13,7 +13,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 # An *exposure* is what a count is relative to, such as the time under observation. Its unit is this multiple of the
-# exposure column's centre.
+# exposure column's centre. The round that sums the exposures caps each at one unit.
 EXPOSURE_SPAN = 4.0
 # Limits on the upper end of a Poisson response's range, which comes from the study's settings and may be extreme.
 _MAX_COUNT_BOUND = 1e12
