@@ -8,7 +8,7 @@ The round's *outcome* holds the reconstructed secrets, or the reason why the rou
 frozen: it is stored once and never changes. The model depends only on the cohort and the outcome, so it can be
 recomputed even if the answers are later changed or deleted.
 
-A round is void because of "quorum" (too few updates), "answers" (too few answers), "shares" (invalid shares) or
+An outcome is void because of "quorum" (too few updates), "answers" (too few answers), "shares" (invalid shares) or
 "stopped". A *dispute* is a client's report of an invalid share. Nobody can tell whether it or the dealer is at fault.
 """
 

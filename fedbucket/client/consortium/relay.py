@@ -279,7 +279,7 @@ def close_if_finished(member: Member, federation: str) -> bool:
         return False
     member.masking_keys.remove(str(keys.MaskingKey(federation)))  # first, so that no error below can preserve the key
     if _is_on_roster(member, federation):
-        compare_ledger(member.client, member.membership(federation))  # records any charges that the ledger has lost
+        compare_ledger(member.client, member.membership(federation))  # notes the studies whose charges are missing
         copy_status(member, federation)
         copy_ending(member, finished, federation)
         fields = {"event_type": "study_closed", "federation": federation, "reason": finished.reason}

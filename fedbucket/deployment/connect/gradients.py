@@ -62,7 +62,7 @@ def take_step(
     function = GradientFunction(gradients, like, examples, trained, tied, batch_size)
     sampling_probability = mechanism.privacy.round_sampling_rate
     slots = draw_round_slots(num_examples, declared, sampling_probability, uniforms)
-    # `probing` tests that no example affects another's gradient and, after the block, that the function kept no state.
+    # On synthetic examples, `probing` looks for gradients that depend on other examples or on earlier calls.
     with probing(function, weights, columns):
         total = sum_clipped(function, weights, columns, slots, mechanism.privacy.clip_norm, uniforms)
     total *= -settings.train.learning_rate / (sampling_probability * declared)

@@ -1,9 +1,9 @@
 """An open round, which a user's script answers with `train`, `submit_gradients` or `submit`.
 
 `train` chooses how to compute per-example gradients by trial runs on a copy of the script's module. If the parent
-controlled the weights in those runs, it could choose weights that hide that the model mixes examples. Each method here
-that hands out the parent's weights therefore sets `has_exposed_weights`, after which any new copy of a module gets
-random weights.
+controlled the weights in those runs, it could choose weights that hide that the model mixes examples. `weights`,
+`load_into` and `save` hand out the parent's weights, so they set `has_exposed_weights`. After that, any new copy of a
+module gets random weights.
 """
 
 from collections.abc import Callable, Mapping

@@ -210,8 +210,8 @@ def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]
     has_few_classes = len(rows_by_value) <= _FEW_CLASSES
     has_enough_coverage = covers_most_rows or has_few_classes
     has_valid_count = 2 <= len(levels) <= MAX_CLASSES
-    is_numeric_target = are_measurements(rows_by_value)  # several values are fractional or negative
-    if not has_valid_count or not has_enough_coverage or is_numeric_target:
+    # A target holds measurements if several of its values are fractional or negative.
+    if not has_valid_count or not has_enough_coverage or are_measurements(rows_by_value):
         raise TaskError(
             f"{sites.files[0]}: expected 2 to {MAX_CLASSES:,} classes in {target!r}, each with {MIN_PERSONS} rows "
             f"or more, that cover most rows; got {len(levels)} among {len(rows_by_value):,} values. Images need a "

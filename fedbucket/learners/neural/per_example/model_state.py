@@ -268,7 +268,7 @@ def _list_views(container: Any) -> list[Any]:
 def _holds_same_objects(view: Any, items: list[Any]) -> bool:
     if len(view) != len(items):
         return False
-    return all(map(is_, view, items))  # compares the pairs with `is`
+    return all(map(is_, view, items))
 
 
 def _refill(container: Any, contents: list[list[Any]]) -> None:
