@@ -72,8 +72,7 @@ def with_retries(call: Callable[[], _T]) -> _T:
     return call()
 
 
-@renamed_arguments(what="subject", taken="conflict_error")
-@renamed_arguments(taken_words="conflict_codes")
+@renamed_arguments(what="subject", taken="conflict_error", taken_words="conflict_codes")
 def to_store_error(
     subject: str, fault: Fault, conflict_error: type[StoreError], conflict_codes: Set[int | str]
 ) -> StoreError:

@@ -124,7 +124,7 @@ def _find_local_task(member: Member, folder: Path, settings: FederationSettings)
     if settings.uses_sums:
         return None
     try:
-        # Before an approval, only a task in the folder tasks/ may be run.
+        # Before an approval, a custom task is run only if it is in the folder tasks/.
         installed = detect_installed(member).model_copy(update={"tasks": list_task_files(folder)})
         return task_file(folder, find_task(installed, settings))
     except ConsentRefused:  # an approver's machine needs neither PyTorch nor the task

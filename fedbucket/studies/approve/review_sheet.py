@@ -31,7 +31,7 @@ Sections = Mapping[str, Sequence[str | Notice]]
 def write_sheet(path: Path, review: Review, now: float) -> None:
     """Write the sheet as one HTML file. It has every notice, but nothing that was counted in the local data."""
     decision: list[str | Notice] = [describe_decision(review)]
-    if review.approval is None:  # the member has not approved the study
+    if review.approval is None:  # the member has neither approved nor declined the study
         decision += [Notice("refusal", f"It cannot be approved: {refusal}") for refusal in review.refusals]
     sections: Sections = {
         "Warnings": without_repeats(map(_without_local_data, list_review_notices(review))),

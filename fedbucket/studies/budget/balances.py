@@ -161,7 +161,7 @@ class Balance:
 
     def describe_remainder(self) -> str:
         """Describe what is left. The next study's ε can exceed budget minus spent, because ε composes sublinearly."""
-        if self.largest_next is None or self.committed_share is None:  # the ledger has DP-SGD steps
+        if self.largest_next is None or self.committed_share is None:  # for example, after DP-SGD or sampled rounds
             return f"ε can still grow by {max(0.0, self.budget.epsilon - self.committed):.3g}"
         if self.largest_next == 0:
             return "nothing"
@@ -183,7 +183,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
     spent = epsilon(events, budget.delta)
     committed = epsilon(all_events, budget.delta) if reserved else spent
     committed_share = share_of_events(all_events, budget)
-    has_shares = committed_share is not None  # false if any charged or reserved round has DP-SGD steps
+    has_shares = committed_share is not None  # false, for example, with DP-SGD or sampled rounds
     if without_dp is None:
         without_dp = list_without_dp(state, dataset)
     return Balance(

@@ -219,6 +219,7 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
 
     unused = _list_unused_settings(find_sum_model(content), table.get("holdout"))
     if "table.target" in request.changes:  # also drop the settings that were chosen for the earlier target
+        # `solver` stays: it is a version of the algorithm, and suits any target.
         unused |= {*LINK_SETTINGS, "never_negative", "event_first", "outcome_required"}
     for name in unused:
         if f"table.{name}" not in request.changes:

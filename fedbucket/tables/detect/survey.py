@@ -74,7 +74,7 @@ class Survey:
             self._add_random_sample(name, cells)
             return
         # Start sampling once the earlier blocks, or the first cells of this block, have too many distinct values.
-        # A table of up to `_PROBED_ROWS` rows is always counted in full.
+        # This rule applies only once the table has more than `_PROBED_ROWS` rows.
         if name not in self.sampled and self.rows + len(cells) > _PROBED_ROWS:
             first_cells = cells.take(np.arange(min(len(cells), _PROBED_ROWS)))
             distinct_texts, _ = first_cells.distinct()

@@ -142,6 +142,6 @@ def has_dominant_outliers(by_site: Sequence[Counter[float]]) -> bool:
         return False
     total = sum(value * rows for value, rows in positive.items())
     num_rows = positive.total()
-    threshold = _OUTLIER_FACTOR * total / num_rows
+    threshold = _OUTLIER_FACTOR * total / num_rows  # a multiple of the mean positive amount
     outlying = sum(value * rows for value, rows in positive.items() if value > threshold)
     return outlying > _OUTLIER_SHARE * total

@@ -37,7 +37,7 @@ from fedbucket.ui.console.surveys import survey_member
 
 pages = Blueprint("member", __name__)
 
-_REFUSAL_LIFETIME = decisions.DEFAULT_DAYS * 24 * 3600  # seconds; a refusal expires like an approval
+_REFUSAL_LIFETIME = decisions.DEFAULT_DAYS * 24 * 3600  # seconds; the study stays declined afterwards
 
 
 @pages.get("/")
