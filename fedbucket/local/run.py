@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from fedbucket.client.blocks import ClientBlocks, close_clusters
+from fedbucket.client.consortium.budgets import list_charged_events
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks, share_accountant_cache
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.deployment.self_hosted.retention import list_working_files, remove_files
@@ -30,7 +31,6 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
-from fedbucket.protocol.privacy.promise import can_cost_both_totals
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.triggers.events import ObjectCreated
@@ -212,12 +212,7 @@ def composed_guarantee(settings: FederationSettings, runs: int) -> tuple[float, 
     guarantee = settings.guarantee
     if guarantee is None:
         return None
-    by_round = (mechanism_of(settings, settings.roster[0], round_) for round_ in range(settings.total_rounds))
-    mechanisms = [mechanism for mechanism in by_round if mechanism]
-    if not can_cost_both_totals(settings):
-        # A row is either trained on or held out, and the evaluation costs no more than the training.
-        mechanisms = [mechanism for mechanism in mechanisms if not mechanism.held_out]
-    events_of_one_run = [event for mechanism in mechanisms for event in mechanism.events]
+    events_of_one_run = list_charged_events(settings.roster[0], settings)
     events = events_of_one_run * runs  # repeats the list
     total = epsilon(events, guarantee.delta)
     unmasked = epsilon_without_masks(events, guarantee.delta)

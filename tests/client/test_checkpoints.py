@@ -118,10 +118,10 @@ class Case:
     def model(self) -> bytes:
         return initial_model(task(self.folder, *self.extra_code), self.settings)
 
-    def checkpointer(self, pace: Pace, begun: float = 0.0, model: str = "m") -> Checkpoints:
-        """Return the checkpointer of one invocation. `begun` is its start time, and `model` the model's digest."""
+    def checkpointer(self, pace: Pace, start_time: float = 0.0, model: str = "m") -> Checkpoints:
+        """Return the checkpointer of one invocation. `model` is the model's digest."""
         training = {"client": self.client, "model_sha256": model, "settings_sha256": self.settings.sha256}
-        return Checkpoints(self.state, "orchard", 0, lambda: training, pace, begun, is_open=lambda: True)
+        return Checkpoints(self.state, "orchard", 0, lambda: training, pace, start_time, is_open=lambda: True)
 
     def learn(self, checkpointer: Checkpoints) -> Learned:
         """Train as a new process would, with nothing but the checkpoints of earlier processes."""

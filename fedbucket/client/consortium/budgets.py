@@ -135,11 +135,16 @@ def plan_spending(client: str, settings: FederationSettings, chain: Chain | None
     return [replace(spending, held_out=False) for spending in spendings]
 
 
-def compute_total_epsilon(client: str, settings: FederationSettings, delta: float) -> TotalEpsilon:
-    """Return the ε of the charges that a private study adds to a ledger, at the δ of its budget."""
+def list_charged_events(client: str, settings: FederationSettings) -> list[PrivacyEvent]:
+    """Return the releases that a ledger counts for all rounds of a private study."""
     spendings = plan_spending(client, settings)
     # A charge names the digest of the previous ledger entry. These charges are never stored, so any digest will do.
-    events = events_of(charge_for(spending, previous=settings.sha256) for spending in spendings)
+    return events_of(charge_for(spending, previous=settings.sha256) for spending in spendings)
+
+
+def compute_total_epsilon(client: str, settings: FederationSettings, delta: float) -> TotalEpsilon:
+    """Return the ε of the charges that a private study adds to a ledger, at the δ of its budget."""
+    events = list_charged_events(client, settings)
     return TotalEpsilon(epsilon(events, delta), epsilon_without_masks(events, delta), delta)
 
 

@@ -7,15 +7,16 @@ from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.unsupported import require_no_formula
 from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.formats.normalising import match_name
+from fedbucket.tables.rows.inclusion import SYMBOL_OPERATOR
 from fedbucket.tables.schema.persons import find_persons
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few
 
 # What surrounds a column's name in an option.
 _LOG_CALL = r"^log\(|\)$"  # log(x)
-_SYMBOL_OPERATOR = "[:=<>!≥≤≠]"  # x:y, x=LEVEL, x >= 18
+_SYMBOL = f":|{SYMBOL_OPERATOR}"  # x:y, x=LEVEL, x >= 18
 _WORD_OPERATOR = " (?:not )?in | is "  # x in …, x not in …, x is …
-_SEPARATORS = re.compile(f"{_LOG_CALL}|{_SYMBOL_OPERATOR}|{_WORD_OPERATOR}")
+_SEPARATORS = re.compile(f"{_LOG_CALL}|{_SYMBOL}|{_WORD_OPERATOR}")
 
 
 def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:

@@ -28,12 +28,12 @@ _BOUNDS = {
     "=": ("at_least", "at_most"),
 }
 _SPELLINGS = {"≥": ">=", "≤": "<=", "==": "=", "≠": "!="}
-_SYMBOL_OPERATOR = ">=|<=|==|!=|[<>=≥≤≠]"
+SYMBOL_OPERATOR = ">=|<=|==|!=|[<>=≥≤≠]"
 _AFTER_SPACE = r"(?<=\s)"
 _BEFORE_SPACE_OR_BRACKET = r"(?=[\s(\[])"
 _WORD_OPERATOR = f"{_AFTER_SPACE}(?:not in|in){_BEFORE_SPACE_OR_BRACKET}"  # as in: stage in (I, II)
 # The part of a condition after the column's name. Its two groups are the operator, and the value or values.
-_CONDITION = re.compile(rf"\s*({_SYMBOL_OPERATOR}|{_WORD_OPERATOR})\s*(\S.*)", re.DOTALL)
+_CONDITION = re.compile(rf"\s*({SYMBOL_OPERATOR}|{_WORD_OPERATOR})\s*(\S.*)", re.DOTALL)
 _EXAMPLES = "'age >= 18', 'admitted < 2026-01-01' or 'ward in a, b'"
 
 

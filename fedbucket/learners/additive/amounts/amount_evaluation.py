@@ -119,8 +119,9 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
     subject = f"The predictions of {table.target!r}"
     fit = AmountState(state)
     total_ratio = evaluation.metrics.get(RATIO)  # the predicted total divided by the observed total
-    if total_ratio is None:
-        low, high = 0.0, math.inf  # not measured, so any ratio is possible
+    if total_ratio is None:  # not measured, so any ratio is possible
+        low = 0.0
+        high = math.inf
     else:
         low, high = total_ratio.ends  # of its confidence interval
     min_factor, max_factor = _SETTLED_FACTORS
