@@ -18,7 +18,7 @@ _SAMPLED_EXAMPLES = 32
 LARGE_INPUTS = (
     f"some inputs are mostly beyond ±{_MAX_TYPICAL_SIZE:g}. Unless the model scales them itself, the noise can then "
     "leave it no better than a constant. Centre and scale them by public constants, as in (age - 50) / 20, in the same "
-    "way at every site. If training has begun, start a new study"
+    "way at every site. If training has started, start a new study"
 )
 
 

@@ -18,7 +18,7 @@ FIXED_CLIPPING_BIAS = (
 )
 TURN_ON_TUNING = f"A new study can tune itself: set {SELF_TUNING} = true and privacy.clip_norm = 1, with 100 rounds."
 
-_FIXED_TABLE_STRATEGY = {"name": "fedavgm", "momentum": 0.7}  # as `new` writes it for a PyTorch table model
+FIXED_TABLE_STRATEGY = {"name": "fedavgm", "momentum": 0.7}  # as `new` writes it for a PyTorch table model
 _REQUIRED: Mapping[str, str | int] = {
     "privacy.mechanism": "ornstein-uhlenbeck",
     "privacy.unit": "example",
@@ -79,7 +79,7 @@ def drop_conflicting_tuning(
         return dict(content), ()
     fixed_strategy = {name: value for name, value in strategy.items() if name != "self_tuning"}
     if "table" in content:
-        fixed_strategy = dict(_FIXED_TABLE_STRATEGY)
+        fixed_strategy = dict(FIXED_TABLE_STRATEGY)
     is_private = changes.get("privacy.mechanism") != "none"
     detail = FIXED_CLIPPING_BIAS if is_private else "The learning rate is fixed."
     notice = Notice("biased-method", f"Self-tuning is off, because of {series(conflicts)}.", detail)

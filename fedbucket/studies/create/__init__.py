@@ -1,6 +1,5 @@
 """`fedbucket new`: write a runnable federation folder with synthetic data, as a starting point for the user's own."""
 
-import re
 from collections.abc import Iterator, Mapping
 from importlib.resources import files as resources
 from itertools import cycle, islice
@@ -8,18 +7,20 @@ from pathlib import Path
 from string import Template, ascii_lowercase
 
 import numpy as np
+import tomlkit
 
-from fedbucket.learners.proposals.defaults import MIN_MASKED_CLIENTS
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import check_identifier
-from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SET, PrivateSettings, TaskTemplate
+from fedbucket.studies.create.builder import Outline, build_federation
+from fedbucket.studies.create.methods import LOCAL_SGD, Method, StudyOptions, choose_method
+from fedbucket.studies.create.protection import format_client, generate_keys, write_keys
+from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SET, TaskTemplate
 
 DEFAULT_SITES = 3
 MAX_SITES = len(ascii_lowercase)
 _RELATIVE_SIZES = (200, 150, 100)  # the sites' relative sizes, repeated if there are more than three sites
 _MIN_ROWS = 40  # the fewest synthetic examples at a site
 _SMALLEST_EPSILON = 1e-3  # noise cannot be calibrated for a smaller ε
-_EXAMPLES_COMMENT = "          # the site's weight in the average; declare at least its training rows"
 _FEATURES = 8
 _TEST_ROWS = 400
 _SITE_SHIFT = 1.5  # added to one feature at each site, so that the hospitals see different patients
@@ -48,38 +49,36 @@ def new_federation(
         SettingsError: the folder exists, its name is not a valid federation name, `epsilon` is too small, or the
             template does not support differential privacy.
     """
-    from fedbucket.studies.create.protection import generate_keys, write_keys  # these import this module
-    from fedbucket.studies.create.task_privacy import protect_task
+    options = StudyOptions(epsilon, mechanism=mechanism, sampling_probability=sampling_probability)
+    return write_task_study(path, template, options, sites)
 
+
+def write_task_study(
+    path: Path, template: TaskTemplate | None, options: StudyOptions, sites: int | Mapping[str, int]
+) -> list[Path]:
+    """Do the same as `new_federation`, with all options. `sites` is their number, or each one's number of examples."""
     check_identifier(path.name)
     if path.exists():
         raise SettingsError(str(path), ["already exists; expected a new folder"])
-    if epsilon is not None and epsilon < _SMALLEST_EPSILON:
-        raise SettingsError("--epsilon", [f"expected at least {_SMALLEST_EPSILON:g}, got {epsilon:g}"])
+    if options.epsilon is not None and options.epsilon < _SMALLEST_EPSILON:
+        raise SettingsError("--epsilon", [f"expected at least {_SMALLEST_EPSILON:g}, got {options.epsilon:g}"])
 
-    if epsilon is None:
-        sizes = _divide_examples(sites, scale=1)
-        texts = _format_settings(path.name, sizes, template)
-    else:
-        private_settings = _find_private_settings(template)
-        if mechanism:
-            private_settings = private_settings._replace(mechanism=mechanism)
-        # A model can need more examples to learn under noise, so a private template may scale up their number.
-        sizes = _divide_examples(sites, private_settings.scale)
-        texts = _format_settings(path.name, sizes, template)
-        private_keys: dict[str, str] = {}
-        public_keys: dict[str, str] = {}  # without keys, the study gets no secure aggregation
-        if sites >= MIN_MASKED_CLIENTS:
-            private_keys, public_keys = generate_keys(list(sizes))
-        texts |= protect_task(texts, epsilon, private_settings, public_keys, sampling_probability)
-        write_keys(path / "clients", private_keys)
+    private = template.private if template else PRIVATE_WITHOUT_TEMPLATE
+    method = choose_method(options, _choose_plain_method(template), private)
+    # A model can need more examples to learn under noise, so a private template may scale up their number.
+    scale = private.scale if private and options.epsilon is not None else 1
+    sizes = _divide_examples(sites, scale) if isinstance(sites, int) else sites
+    if "test" in sizes:
+        raise SettingsError("--client", ['the name "test" belongs to the test set: choose another'])
+    private_keys, public_keys = generate_keys(list(sizes)) if options.should_mask(len(sizes)) else ({}, {})
 
+    texts = _format_texts(Outline(path.name, sizes, method, public_keys=public_keys), options, template)
     files = {name: text.encode() for name, text in texts.items()}
     files.update(_make_data(template, sizes))
+    key_files = write_keys(path / "clients", private_keys)
     for name, content in files.items():
         (path / name).parent.mkdir(parents=True, exist_ok=True)
         (path / name).write_bytes(content)
-    key_files = sorted(path.glob("clients/*.key"))
     return [path / name for name in files] + key_files
 
 
@@ -93,37 +92,23 @@ def _divide_examples(sites: int, scale: int) -> dict[str, int]:
     return sizes
 
 
-def _format_settings(name: str, sizes: Mapping[str, int], template: TaskTemplate | None) -> dict[str, str]:
-    """Return the task and all settings without privacy, by file name."""
-    entries = [f'[[client]]\nid = "{client}"\nexamples = {rows}' for client, rows in sizes.items()]
-    entries[0] += _EXAMPLES_COMMENT
-    roster = "\n\n".join(entries) + "\n"
-    majority = len(sizes) // 2 + 1
-    settings = fill("federation.toml", name=name, quorum=str(majority), clients=roster)
-    texts = {"federation.toml": settings, "local.toml": fill("local.toml")}
-    texts |= {f"clients/{client}.toml": fill("client.toml", name=name, client=client) for client in sizes}
+def _choose_plain_method(template: TaskTemplate | None) -> Method:
     if template is None:
-        return texts | {"task.py": fill("task.py")}
-    texts["federation.toml"] = _replace_values(settings, {"rounds": str(template.rounds), **template.train})
-    # The settings name CSV data files, but a template's data may have another format.
-    texts = {file: text.replace(".csv", f".{template.suffix}") for file, text in texts.items()}
-    return texts | {"task.py": fill(template.task)}
+        return LOCAL_SGD
+    changes = {name: tomlkit.value(text).unwrap() for name, text in template.train.items()}
+    return Method(template.rounds, {**LOCAL_SGD.train, **changes})
 
 
-def _replace_values(toml_text: str, values: Mapping[str, str]) -> str:
-    """Return the text with new values for these settings. Their comments are kept."""
-    for setting, value in values.items():
-        assignment = rf"^{setting} = [^ \n]+"  # ends before the line's comment
-        toml_text = re.sub(assignment, f"{setting} = {value}", toml_text, flags=re.MULTILINE)
-    return toml_text
-
-
-def _find_private_settings(template: TaskTemplate | None) -> PrivateSettings:
-    private_settings = PRIVATE_WITHOUT_TEMPLATE if template is None else template.private
-    if private_settings is None:
-        reason = "a NumPy task runs its own training loop, so single examples cannot be protected"
-        raise SettingsError("--epsilon", [f"{reason}: use a PyTorch template, or --from with your tables"])
-    return private_settings
+def _format_texts(outline: Outline, options: StudyOptions, template: TaskTemplate | None) -> dict[str, str]:
+    """Return the task and all settings, by file name."""
+    suffix = template.suffix if template else "csv"
+    federation_text, settings = build_federation(outline, options)
+    texts = {"federation.toml": federation_text, "local.toml": fill("local.toml", suffix=suffix)}
+    for client in outline.examples:
+        data = f'"../data/{client}.{suffix}"        # passed to the task as `source`'
+        texts[f"clients/{client}.toml"] = format_client(settings, client, data, task="../task.py")
+    texts["task.py"] = fill(template.task if template else "task.py")
+    return texts
 
 
 def _make_data(template: TaskTemplate | None, sizes: Mapping[str, int]) -> Iterator[tuple[str, bytes]]:

@@ -4,23 +4,29 @@ A *card* is a JSON file from a site's `terraform output`. It names the site's *i
 """
 
 import json
-import tomllib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from fedbucket.protocol.errors import SettingsError
-from fedbucket.protocol.settings import FederationSettings, check_identifier, validate
-from fedbucket.studies.create import fill
+from fedbucket.protocol.settings import check_identifier
+from fedbucket.studies.create.builder import Outline, build_federation
+from fedbucket.studies.create.methods import LOCAL_SGD, StudyOptions, choose_method
+from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
 
 _DEFAULT_QUORUM = 2
+_PLACEHOLDER_EXAMPLES = 100
 
 
-def deployed_federation(path: Path, cards: Path) -> Path:
+def deployed_federation(
+    path: Path, cards: Path, options: StudyOptions | None = None, examples: Mapping[str, int] | None = None
+) -> Path:
     """Write federation.toml into the new folder `path`, and return that file. The federation gets the folder's name.
 
     Args:
         cards: a folder with one card per client, named after the client's id, such as hospital-a.json. The cards
             give the roster and each client's inbox.
+        examples: the clients' numbers of examples, as far as they are known.
 
     Raises:
         SettingsError: the folder exists, its name is invalid, or a card is invalid or has another client's name.
@@ -31,10 +37,16 @@ def deployed_federation(path: Path, cards: Path) -> Path:
     inboxes = {card.stem: _read_inbox(card) for card in sorted(cards.glob("*.json"))}
     if not inboxes:
         raise SettingsError(str(cards), ["expected the sites' cards, each named after its site: hospital-a.json"])
-    clients = "\n".join(_format_entry(client, inbox) for client, inbox in inboxes.items())
-    quorum = min(_DEFAULT_QUORUM, len(inboxes))
-    text = fill("federation.toml", name=path.name, quorum=str(quorum), clients=clients)
-    validate(FederationSettings, tomllib.loads(text), str(cards))
+    for client in inboxes:
+        check_identifier(client)
+    examples = dict.fromkeys(inboxes, _PLACEHOLDER_EXAMPLES) | dict(examples or {})
+    unknown = sorted(examples.keys() - inboxes.keys())
+    if unknown:
+        raise SettingsError("--client", [f"expected a site with a card in {cards}, got {unknown[0]!r}"])
+    options = options or StudyOptions()
+    method = choose_method(options, LOCAL_SGD, PRIVATE_WITHOUT_TEMPLATE)
+    outline = Outline(path.name, examples, method, quorum=min(_DEFAULT_QUORUM, len(inboxes)), inboxes=inboxes)
+    text, _ = build_federation(outline, options)
     path.mkdir(parents=True)
     (path / "federation.toml").write_text(text, encoding="utf-8")
     return path / "federation.toml"
@@ -53,11 +65,3 @@ def _read_inbox(card: Path) -> str | None:
     if client != card.stem:
         raise SettingsError(str(card), [f"is the card of {client}: rename the file to {client}.json"])
     return bucket
-
-
-def _format_entry(client: str, inbox: str | None) -> str:
-    lines = ["[[client]]", f"id = {json.dumps(client)}"]
-    lines.append("examples = 100          # ask the site: its weight in the average; at least its rows to train on")
-    if inbox:
-        lines.append(f"inbox = {json.dumps(inbox)}")
-    return "\n".join(lines) + "\n"

@@ -10,25 +10,22 @@ from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import STATISTICS_EPSILON
-from fedbucket.studies.create import fill
-from fedbucket.wording import format_compact
+from fedbucket.studies.create.settings_text import format_lines, format_section
 
 DEFAULT_EPSILON = MODEL_EPSILON
 IF_MASKS_FAIL = 4  # the proposed `max_epsilon_if_masks_fail`, as a multiple of ε
 
+_CLIENT_HEADING = "# One organisation's own settings; they never leave it.\n"
+_UNPINNED = '# settings_sha256 = "…"  # pin what you agree to: `fedbucket settings federation.toml` prints it\n'
 
-def format_privacy(epsilon: float | None, unit: str, mechanism: str = MECHANISM) -> str:
+
+def format_privacy(epsilon: float | None, unit: str, mechanism: str = MECHANISM, clip_norm: float = CLIP_NORM) -> str:
     """Return the `[privacy]` section for an ε at δ = 1e-5; None is no differential privacy."""
     if epsilon is None:
         return '[privacy]\nmechanism = "none"      # no differential privacy: updates can disclose individuals\n'
-    return (
-        f"[privacy]               # differential privacy for each {unit}, over all rounds together\n"
-        f'mechanism = "{mechanism}"\n'
-        f'unit = "{unit}"\n'
-        f"epsilon = {epsilon}\n"
-        f"delta = {format_compact(DELTA)}\n"
-        f"clip_norm = {CLIP_NORM}\n"
-    )
+    heading = f"[privacy]               # differential privacy for each {unit}, over all rounds together\n"
+    settings = {"mechanism": mechanism, "unit": unit, "epsilon": epsilon, "delta": DELTA, "clip_norm": clip_norm}
+    return heading + format_lines("privacy", settings)
 
 
 def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
@@ -58,24 +55,47 @@ def limit_unmasked_epsilon(settings: FederationSettings) -> float:
     return float(max(usual_limit, needed_limit))
 
 
-def format_client(settings: FederationSettings, client: str, data: str) -> str:
+def format_client(settings: FederationSettings, client: str, data: str, task: str = "table") -> str:
     """Return a client.toml whose agreement and budget admit these settings. `data` is a TOML value."""
-    placeholders = {"name": settings.name, "client": client, "data": data}
+    head = f'{_CLIENT_HEADING}id = "{client}"\ndata = {data}\n'
+    agreement = "[[agreement]]\n" + format_lines("agreement", {"federation": settings.name, "task": task})
+    if settings.is_external:
+        head += '# state = "file:///var/lib/fedbucket"\n'
+        agreement += '# parent = "gs://…"\n'
+    agreement += _UNPINNED + format_lines("agreement", _list_terms(settings, client))
+
     guarantee = settings.guarantee
     if guarantee is None:
-        text = fill("table-exact-client.toml", **placeholders)
-    else:
-        text = fill(
-            "table-client.toml",
-            **placeholders,
-            unit=guarantee.unit,
-            budget=repr(guarantee.epsilon + STATISTICS_EPSILON),  # leaves room for `fedbucket statistics`
-            epsilon=repr(guarantee.epsilon),
-            unmasked=repr(limit_unmasked_epsilon(settings)),
-        )
+        return f"{head}\n{agreement}"
+    budget = {"unit": guarantee.unit, "adjacency": guarantee.adjacency, "epsilon": guarantee.epsilon, "delta": DELTA}
+    if settings.table is not None:
+        budget["epsilon"] = guarantee.epsilon + STATISTICS_EPSILON  # leaves room for `fedbucket statistics`
+    return "\n".join([head, format_section("budget", budget), agreement])
+
+
+def _list_terms(settings: FederationSettings, client: str) -> dict[str, object]:
+    terms: dict[str, object] = {"mechanisms": [settings.privacy.mechanism]}
+    if settings.guarantee is not None:
+        terms["max_epsilon"] = settings.guarantee.epsilon
+        terms["max_epsilon_if_masks_fail"] = _propose_unmasked_limit(settings)
+    if settings.metrics.share == "open":
+        terms["share_metrics"] = True
+    elif settings.table is None and not settings.is_external:
+        terms["share_metrics"] = False
     if settings.secure_aggregation is not None:
-        text += f'key = "{client}.key"                # for secure aggregation, in this study only\n'
-    return text
+        terms["key"] = f"{client}.key"
+    return terms
+
+
+def _propose_unmasked_limit(settings: FederationSettings) -> float | None:
+    if settings.table is not None:  # the limit also applies if secure aggregation is turned on later
+        return limit_unmasked_epsilon(settings)
+    unmasked_epsilon = epsilon_if_masks_fail(settings)
+    if unmasked_epsilon is None:
+        return None
+    if settings.is_external:  # this file goes to a real site, so it allows no more than the study needs
+        return float(math.ceil(unmasked_epsilon))
+    return limit_unmasked_epsilon(settings)
 
 
 def list_held_keys(folder: Path, settings: FederationSettings) -> list[str]:

@@ -1,12 +1,12 @@
 """Choose the sampling probability (`share`) of a private study for `fedbucket new`, and write it into the settings."""
 
-import tomllib
 from importlib.util import find_spec
 
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
-from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.sampling import PROPOSED_SHARE, calibrate_rounds
+from fedbucket.studies.create.settings_text import format_lines
 
 MIN_SAMPLED = 10_000  # declared examples; below this, full batches are cheap and sampling costs accuracy
 _SHARES = (0.1, 0.2, 0.3, 0.5)
@@ -17,29 +17,23 @@ _CALIBRATION_COMMENT = (
 )
 
 
-def add_sampling(text: str, share: float | None) -> str:
-    """Add sampling to `text`, the federation.toml of a full-batch study, and return the result; raises SettingsError.
+def format_sampling(settings: FederationSettings, share: float | None) -> str:
+    """Return the lines that add sampling to the [privacy] section of a full-batch study; raises SettingsError.
 
     Args:
         share: the share of the examples in each round; 1 for no sampling, and None to use `propose_share`.
     """
-    settings = validate(FederationSettings, tomllib.loads(text), "federation.toml")
-    lines = []
+    text = ""
     if share is None:
         share = propose_share(settings)
-        lines.append(f"{PROPOSED_SHARE} = {share}   # lets `start` choose the sampling again for a consortium")
+        text = f"{PROPOSED_SHARE} = {share}   # lets `start` choose the sampling again for a consortium\n"
     if not 0 < share <= 1:
         raise SettingsError("sampling probability", [f"expected a share above 0 and at most 1, got {share!r}"])
     if share < 1:
-        lines += [
-            f"sampling_probability = {share}   # the share of the examples in each round's secret sample",
-            _CALIBRATION_COMMENT,
-            *(f"{name} = {value}" for name, value in calibrate_rounds(settings, share).items()),
-        ]
-    section_start = text.index("\n[privacy]")
-    section_end = text.index("\n\n", section_start)
-    addition = "".join(f"\n{line}" for line in lines)
-    return text[:section_end] + addition + text[section_end:]
+        text += format_lines("privacy", {"sampling_probability": share})
+        text += f"{_CALIBRATION_COMMENT}\n"
+        text += format_lines("privacy", calibrate_rounds(settings, share))
+    return text
 
 
 def propose_share(settings: FederationSettings) -> float:

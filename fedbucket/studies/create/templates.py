@@ -32,7 +32,7 @@ class PrivateSettings(NamedTuple):
         scale: a factor on the number of synthetic examples. Under noise, a model trained from scratch needs more.
         mechanism: the template's default mechanism.
         server_rate: FedAdam's learning rate, for the mechanism `FULL_BATCH`.
-        classes: the number of classes of the template's model.
+        classes: the number of classes, if the model is known to be a classifier.
     """
 
     rounds: int
@@ -41,7 +41,7 @@ class PrivateSettings(NamedTuple):
     scale: int = 1
     mechanism: str = FULL_BATCH
     server_rate: float = 0.015
-    classes: int = 2
+    classes: int | None = None
 
 
 class TaskTemplate(NamedTuple):

@@ -13,29 +13,27 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from fedbucket.client.holdout_key import public_holdout_key
-from fedbucket.learners.kinds import kind_named
-from fedbucket.learners.proposals.defaults import DEADLINE, can_mask, choose_epsilon, choose_methods, choose_unit
+from fedbucket.learners.proposals.defaults import choose_epsilon, choose_methods, choose_unit
 from fedbucket.learners.proposals.labels import add_labels, describe_changed_units
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.sums.plans import forecast_study
 from fedbucket.protocol.errors import RequestError, SettingsError, TaskError
 from fedbucket.protocol.settings import FederationSettings, FileFormat, Table, check_identifier, validate
-from fedbucket.protocol.settings.self_tuning import should_self_tune
 from fedbucket.studies.create import fill
+from fedbucket.studies.create.builder import build_federation
 from fedbucket.studies.create.column_choice import narrow_columns
 from fedbucket.studies.create.large_tables import judge_sizes, note_sampling
 from fedbucket.studies.create.left_out import note_left_out_rows
+from fedbucket.studies.create.methods import StudyOptions
 from fedbucket.studies.create.protection import (
     DEFAULT_EPSILON,
     format_client,
-    format_masks,
-    format_privacy,
     generate_keys,
     write_keys,
 )
 from fedbucket.studies.create.section import format_table_section
-from fedbucket.studies.create.task_privacy import FULL_BATCH_ROUNDS
+from fedbucket.studies.create.table_outline import choose_table_method, outline_table_study, should_mask_table
 from fedbucket.studies.create.trial_sites import OneTable, SiteData, TrialSites, find_sites, open_tables
 from fedbucket.tables.checks.checking import Checked, check
 from fedbucket.tables.checks.fitness import list_value_losses
@@ -49,9 +47,6 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.width import check_column_count
 from fedbucket.wording import count
 
-_DEFAULT_QUORUM = 2
-# Gradient descent at these rates does not overshoot on rows of norm at most 1.
-_LEARNING_RATES = {"classification": 4.0, "regression": 0.75}
 _LOCAL_FILES = ("clients/", "local.toml")  # needed only for a run on this machine
 
 
@@ -148,20 +143,19 @@ def draft_trial(
     scope: Scope,
     epsilon: float | None = None,
     masked: bool | None = None,
+    options: StudyOptions | None = None,
 ) -> Trial:
     """Return the folder that `federation_from` would write, without writing it.
 
     Args:
         epsilon: the ε of a private study. With None, the default for the kind of model is used.
         masked: whether to use secure aggregation. With None, it is used wherever it is possible.
+        options: all options, instead of `epsilon` and `masked`.
     """
     check_identifier(path.name)
     _require_new(path)
-    # An encoder's request has `reads_images` set even if it classifies texts.
-    classifies_images = request.reads_images and not getattr(request, "text", None)
-    if isinstance(files, OneTable) and classifies_images:
-        option = "site" if files.site else "sites"
-        raise RequestError(option, "images cannot be divided among sites: give one folder per site")
+    options = options or StudyOptions(epsilon, masked=masked)
+    _require_divisible(files, request)
     input_columns = request.only_inputs or scope.columns  # None unless the user has listed the inputs
     check_column_count("the inputs", len(input_columns or ()))  # raises only if there are too many
     uses_all_columns = input_columns is None and not request.reads_images
@@ -177,7 +171,7 @@ def draft_trial(
         if trial_sites.ids and proposal.persons:  # `ids` is empty if the sites were given as a list of files
             sites_per_person = count_sites_per_person(sites.sources, proposal.persons.column)
         proposal, federation_text, private_keys = _draft_federation(
-            path, proposal, request, scope, epsilon=epsilon, masked=masked, labels=trial_sites.labels, checked=checked
+            path, proposal, request, scope, options, labels=trial_sites.labels, checked=checked
         )
         settings = validate(FederationSettings, tomllib.loads(federation_text), str(path / "federation.toml"))
         proposal = note_sampling(proposal, sites, checked)
@@ -206,13 +200,20 @@ def draft_trial(
     )
 
 
+def _require_divisible(files: SiteData, request: ModelRequest) -> None:
+    # An encoder's request has `reads_images` set even if it classifies texts.
+    classifies_images = request.reads_images and not getattr(request, "text", None)
+    if isinstance(files, OneTable) and classifies_images:
+        option = "site" if files.site else "sites"
+        raise RequestError(option, "images cannot be divided among sites: give one folder per site")
+
+
 def _draft_federation(
     path: Path,
     proposal: SchemaProposal,
     request: ModelRequest,
     scope: Scope,
-    epsilon: float | None,
-    masked: bool | None,
+    options: StudyOptions,
     labels: Mapping[str, str],
     checked: Mapping[str, Checked],
 ) -> tuple[SchemaProposal, str, Mapping[str, str]]:
@@ -223,6 +224,7 @@ def _draft_federation(
     """
     clients = list(labels)
     model = proposal.table.model
+    epsilon = options.epsilon
     if not scope.is_private:
         epsilon = None
     elif epsilon is None:
@@ -233,28 +235,21 @@ def _draft_federation(
     table = request.adapt_to_roster(proposal.table, examples, scope.is_private)
     proposal = _flag_duplicate_inputs(replace(proposal, table=table), checked)
 
-    protection = format_privacy(epsilon, unit)
-    private_keys: dict[str, str] = {}
-    public_keys: dict[str, str] = {}
-    if _uses_secure_aggregation(masked, len(clients), table):
-        private_keys, public_keys = generate_keys(clients)
-        # The fallback quorum applies if secure aggregation is turned off later. Without one, the quorum is unchanged.
-        if kind_named(model).keeps_full_quorum:
-            fallback_quorum = None
-        else:
-            fallback_quorum = _choose_quorum(table, len(clients))
-        protection += format_masks(is_optional=masked is None, fallback_quorum=fallback_quorum)
-
-    rounds = request.count_rounds(table, scope.is_private)
-    federation_text = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
-    settings = validate(FederationSettings, tomllib.loads(federation_text), str(path / "federation.toml"))
+    options = replace(options, epsilon=epsilon, unit=unit)
+    is_masked = should_mask_table(options.masked, len(clients), table)
+    private_keys, public_keys = generate_keys(clients) if is_masked else ({}, {})
+    method = choose_table_method(table, request.count_rounds(table, scope.is_private), options)
+    is_optional = options.masked is None
+    outline = outline_table_study(path.name, proposal, examples, method, public_keys, is_masking_optional=is_optional)
+    federation_text, settings = build_federation(outline, options)
 
     # If the noise would be too large for the proposed model, use a simpler one.
     fallback = request.drop_unaffordable(settings, table.model_dump(), request.expect_event_rate(proposal))
     if fallback is not None:
         table, notice = fallback
         proposal = replace(proposal, table=table, notices=(*proposal.notices, notice))
-        federation_text = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
+        outline = replace(outline, table=format_table_section(table, proposal.ignored))
+        federation_text, _ = build_federation(outline, options)
     return proposal, federation_text, private_keys
 
 
@@ -304,23 +299,6 @@ def _format_local(table: Table, rows_without_site: int, sites_per_person: int) -
     if rows_without_site:
         lines.append(f"rows_without_site = {rows_without_site}  # left out when the table was divided")
     return "\n".join(lines + body)
-
-
-def _uses_secure_aggregation(masked: bool | None, num_clients: int, table: Table) -> bool:
-    """Return whether to use secure aggregation. `masked` is the user's choice, and None means wherever possible."""
-    is_possible = can_mask(num_clients, table.per_site)
-    if masked and not is_possible:
-        raise RequestError("masked", "secure aggregation needs at least three sites, and excludes results per site")
-    if masked is False:
-        return False
-    return is_possible
-
-
-def _choose_quorum(table: Table, num_clients: int) -> int:
-    """Return the quorum without secure aggregation. A study of all rows, such as a regression, needs every site."""
-    if table.holds_out_rows:
-        return min(_DEFAULT_QUORUM, num_clients)
-    return num_clients
 
 
 def _require_new(folder: Path) -> None:
@@ -384,58 +362,6 @@ def _describe_copies(checked: Mapping[str, Checked], table: Table) -> dict[str, 
     if between_sites:
         doubt += f" ({between_sites:,} between sites, so one site may train on what another holds out)"
     return {table.encoder.column: f"{doubt}: remove any that are mistakes"}
-
-
-def _format_federation(
-    name: str,
-    proposal: SchemaProposal,
-    rounds: int,
-    examples: dict[str, int],
-    protection: str,
-    public_keys: Mapping[str, str],
-) -> str:
-    """Return the text of federation.toml.
-
-    Args:
-        examples: each client's declared size.
-        protection: the text of the `[privacy]` section and, if it is used, of `[secure_aggregation]`.
-        public_keys: each client's public masking key; empty without secure aggregation.
-    """
-    table = proposal.table
-    if public_keys:  # secure aggregation is on
-        quorum = len(examples)
-    else:
-        quorum = _choose_quorum(table, len(examples))
-    entries = []
-    for client, declared in examples.items():
-        key = f'key = "{public_keys[client]}"\n' if public_keys else ""
-        entries.append(f'[[client]]\nid = "{client}"\nexamples = {declared}\n{key}')
-    template = _choose_template(table)
-    is_private = tomllib.loads(protection)["privacy"]["mechanism"] != "none"
-    if is_private and not table.uses_sums and should_self_tune(FULL_BATCH_ROUNDS, classes=len(table.classes)):
-        template = "table-tuned.toml"
-        rounds = FULL_BATCH_ROUNDS
-    return fill(
-        template,
-        name=name,
-        rounds=str(rounds),
-        deadline=DEADLINE,
-        privacy=protection,
-        quorum=str(quorum),
-        learning_rate=str(_LEARNING_RATES[table.task]),
-        table=format_table_section(table, proposal.ignored),
-        clients="\n".join(entries),
-    )
-
-
-def _choose_template(table: Table) -> str:
-    if table.entry.is_report:  # the study publishes figures, not a model
-        return "table-report.toml"
-    if table.entry.uses_all_rows:
-        return "table-regression.toml"
-    if table.uses_sums:
-        return "table-additive.toml"
-    return "table.toml"
 
 
 def _complete_declaration(source: Source, table: Table, accepted: Sequence[str]) -> FileFormat:

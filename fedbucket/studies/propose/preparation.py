@@ -25,6 +25,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.task_files import read_task_files
 from fedbucket.reports.content.study_notices import list_setting_notices, list_study_notices
 from fedbucket.reports.runs.site_notices import list_site_notices, warn_of_similar_names
+from fedbucket.studies.create.methods import StudyOptions
 from fedbucket.studies.create.protection import list_held_keys
 from fedbucket.studies.create.trial import Trial, draft_trial
 from fedbucket.studies.create.trial_sites import SiteData
@@ -54,6 +55,7 @@ class FromFiles:
     folder: Path
     files: SiteData
     epsilon: float | None = None
+    options: StudyOptions = field(default_factory=StudyOptions)
 
 
 @dataclass(frozen=True)
@@ -176,7 +178,8 @@ def _prepare_trial(basis: FromFiles, request: StudyRequest) -> PreparedStudy:
     analysis = request.analysis or PredictionRequest()
     scope = replace(request.scope, is_private=request.scope.is_private and analysis.wants_privacy)
     analysis.check(scope)
-    trial = draft_trial(basis.folder, basis.files, analysis, scope, basis.epsilon, request.masked)
+    options = replace(basis.options, epsilon=basis.epsilon, masked=request.masked)
+    trial = draft_trial(basis.folder, basis.files, analysis, scope, options=options)
     event_rate = request.event_rate or analysis.expect_event_rate(trial.proposal)
     prepared = _assess(trial.settings, event_rate)
     if any(notice.code == "excess-noise" for notice in trial.proposal.notices):  # a rehearsal overrules the formula

@@ -72,7 +72,7 @@ def list_script_notices(settings: FederationSettings, weights: Weights, classes:
     dimension = layout.count_floating(weights)
     notices = list(list_study_notices(settings, weights=dimension))
     if settings.protects_examples:
-        notices += _warn_of_fixed_clipping(settings, classes)
+        notices += warn_of_fixed_clipping(settings, classes)
         notices += warn_of_large_embeddings(settings, weights)
         return [*notices, *_list_normalisation_notices(weights)]
     # The study protects whole sites. Always state its noise, which `notices` includes only if it is large.
@@ -86,7 +86,10 @@ def list_script_notices(settings: FederationSettings, weights: Weights, classes:
     return notices
 
 
-def _warn_of_fixed_clipping(settings: FederationSettings, classes: int | None) -> Iterator[Notice]:
+def warn_of_fixed_clipping(settings: FederationSettings, classes: int | None) -> Iterator[Notice]:
+    """Yield a warning if an option has turned self-tuning off, although it suits the model."""
+    if settings.uses_sums or not settings.protects_examples or settings.privacy.mechanism == "dp-sgd":
+        return
     suits_tuning = should_self_tune(MIN_TUNED_ROUNDS, classes=classes)
     if suits_tuning and not settings.is_self_tuning:
         remedy = f"For self-tuning, give no clip norm, and at least {MIN_TUNED_ROUNDS} rounds; 100 are far better."

@@ -19,7 +19,7 @@ from fedbucket.ui.cli.signals import unwinding_on_signals
 
 SUMMARIES: Mapping[str, Mapping[str, str]] = {
     "Start here": {
-        "new": "Create a study: a prediction, regression, survival analysis or validation.",
+        "new": "Create a study from tables, images, texts or your own model.",
         "run": "Run a study and all its sites on this machine.",
         "report": "Write the HTML report of a run.",
         "predict": "Score the rows of a table with a trained table model.",

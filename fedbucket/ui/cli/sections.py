@@ -5,6 +5,8 @@ from typing import Any
 
 import click
 
+_SHOWS_ALL = "fedbucket.shows_all_options"
+
 
 class SectionedCommand(click.Command):
     """A command that takes its options from sections.
@@ -12,20 +14,40 @@ class SectionedCommand(click.Command):
     Attributes:
         sections: the options under each heading. An option may appear under several, with different help texts.
         examples: example command lines, keyed by a description of what each does.
+        overview: a short text that --help shows instead of the examples and sections. --help-all then shows those.
     """
 
     def __init__(
-        self, *args: Any, sections: Mapping[str, Sequence[click.Option]], examples: Mapping[str, str], **settings: Any
+        self,
+        *args: Any,
+        sections: Mapping[str, Sequence[click.Option]],
+        examples: Mapping[str, str],
+        overview: str = "",
+        **settings: Any,
     ) -> None:
         super().__init__(*args, **settings)
         self.sections = sections
         self.examples = examples
+        self.overview = overview
+        if overview:
+            help_all = click.Option(
+                ["--help-all"],
+                is_flag=True,
+                is_eager=True,
+                expose_value=False,
+                callback=_show_all,
+                help="Show all options.",
+            )
+            self.params.append(help_all)
         for options in sections.values():
             existing_names = {param.name for param in self.params}
             self.params += [option for option in options if option.name not in existing_names]
 
     def format_options(self, context: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the examples, and then each section."""
+        """Write the overview, or else the examples and each section."""
+        if self.overview and not context.meta.get(_SHOWS_ALL):
+            formatter.write(f"\n{self.overview}")
+            return
         with formatter.section("Examples"):
             indent = " " * formatter.current_indent
             for purpose, line in self.examples.items():
@@ -38,3 +60,10 @@ class SectionedCommand(click.Command):
             records = [option.get_help_record(context) for option in options]
             with formatter.section(heading):
                 formatter.write_dl([record for record in records if record])
+
+
+def _show_all(context: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if is_given and not context.resilient_parsing:
+        context.meta[_SHOWS_ALL] = True
+        click.echo(context.get_help())
+        context.exit()

@@ -11,20 +11,20 @@ from fedbucket.deployment.connect.trees import flatten_tree
 from fedbucket.extras import wrap_user_errors
 from fedbucket.learners.tasks.tensor_roles import group_tied_names, list_statistics
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, check_identifier
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
-from fedbucket.protocol.settings.self_tuning import should_self_tune
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create.external import (
-    DEFAULT_CLIP_NORM,
     ExternalRequest,
     draft_settings,
     write_external_federation,
 )
+from fedbucket.studies.create.methods import FULL_BATCH_ROUNDS
 from fedbucket.studies.create.protection import DEFAULT_EPSILON
-from fedbucket.studies.create.task_privacy import FULL_BATCH_ROUNDS
 from fedbucket.studies.propose.script_study_text import list_script_fields, list_script_notices
+from fedbucket.ui.cli.brief import format_command
 from fedbucket.wording import count
 
 
@@ -35,6 +35,7 @@ def new_from_model(
     *,
     epsilon: float = DEFAULT_EPSILON,
     rounds: int = FULL_BATCH_ROUNDS,
+    learning_rate: float | None = None,
     clip_norm: float | None = None,
     sampling_probability: float | None = None,
     secure_aggregation: bool | None = None,
@@ -45,14 +46,14 @@ def new_from_model(
 ) -> Path:
     """Create a study with example-level DP for the sites' own training scripts, and return its federation.toml.
 
-    This is `fedbucket new --weights … --protect example`, with the same options, for a model in memory. A module's
-    frozen weights stay out of the study, its tied weights are declared, and its untrained batch normalisation is
-    converted. A summary and all warnings are printed on standard error.
+    The settings are those that `simulate` rehearses with the same model, loss and options. A summary and all warnings
+    are printed on standard error. Further arguments are the options of the command `fedbucket new`.
 
     Args:
         folder: a new folder, whose name is the study's.
         model: a PyTorch module, a function that builds one, or nested dicts of arrays. All parties see its weights.
         clients: each site's number of examples.
+        learning_rate: the rate of the coordinator's optimizer, by default 0.015. Self-tuning starts from it.
         clip_norm: a fixed bound on an example's gradient. By default, the study tunes it, and the learning rates.
         loss: the sites' loss. It serves only to recognise a classifier of three or more classes, which is more accurate
             with a fixed clip norm.
@@ -67,39 +68,54 @@ def new_from_model(
     if not isinstance(clients, Mapping) or not clients:
         raise SettingsError("clients", ['expected each site\'s number of examples, such as {"north": 600}'])
     if epsilon is None:
-        raise SettingsError("epsilon", ["expected a number. For a study without noise, use `fedbucket new --weights`"])
-    for name in (folder.name, *clients):
-        check_identifier(str(name))
-
+        raise SettingsError(
+            "epsilon",
+            [
+                "expected a number. Only fedbucket.simulate() takes None. For a real study "
+                "without noise, use `fedbucket new --weights`"
+            ],
+        )
     request = ExternalRequest(
-        weights=b"",  # `_add_model` fills them in
+        weights=b"",  # `write_script_study` fills them in
         examples=clients,
         epsilon=epsilon,
         masked=secure_aggregation,
         rounds=rounds,
-        clip_norm=DEFAULT_CLIP_NORM if clip_norm is None else clip_norm,
-        unit="example",
+        learning_rate=learning_rate,
+        clip_norm=clip_norm,
         sampling_probability=sampling_probability,
         quorum=quorum,
         share_metrics=share_metrics,
         untrained=[untrained] if isinstance(untrained, str) else list(untrained),
     )
     with wrap_user_errors():
-        classes = count_classes(model, loss) if callable(model) else None
-        rounds = draft_settings(folder.name, request).rounds  # now validated
-        request = replace(request, is_tuned=should_self_tune(rounds, clip_norm, classes))
-        request = _add_model(request, model, folder.name)
-        settings = write_external_federation(folder, request)
-    _print_summary(folder, settings, classes)
+        settings, notices = write_script_study(folder, request, model, loss)
+    _print_summary(folder, settings, notices)
     return folder / "federation.toml"
 
 
-def _print_summary(folder: Path, settings: FederationSettings, classes: int | None) -> None:
+def write_script_study(
+    folder: Path, request: ExternalRequest, model: Any, loss: Any
+) -> tuple[FederationSettings, list[Notice]]:
+    """Write the study of a model in memory, for a real run or a rehearsal. Return its settings and its warnings."""
+    for name in (folder.name, *request.examples):
+        check_identifier(str(name))
+    classes = count_classes(model, loss) if callable(model) else None
+    request = _add_model(replace(request, unit="example", classes=classes), model, folder.name)
+    settings = write_external_federation(folder, request)
+    weights = layout.load((folder / INITIAL_WEIGHTS).read_bytes())
+    return settings, list_script_notices(settings, weights, classes)
+
+
+def _print_summary(folder: Path, settings: FederationSettings, notices: Sequence[Notice]) -> None:
     weights = layout.load((folder / INITIAL_WEIGHTS).read_bytes())
     lines = [f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training"]
     for heading, text in list_script_fields(folder, settings, weights, quorum_option="quorum=").items():
         lines.append(f"  {heading:<8} {text}")
-    lines += [notice.line for notice in list_script_notices(settings, weights, classes)]
+    lines += [notice.line for notice in notices]
+    file = str(folder / "federation.toml")
+    lines += format_command("next, on this machine: ", ["fedbucket", "emulate", file])
+    lines += format_command("or in a consortium:    ", ["fedbucket", "start", file, "--purpose", "TEXT"])
     for line in lines:
         print(escape_invisible(line), file=sys.stderr)
 

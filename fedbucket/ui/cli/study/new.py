@@ -12,17 +12,19 @@ from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol.settings.tables.models import VALIDATION_EPSILON
 from fedbucket.reports.runs.lookup import find_fitted_model
-from fedbucket.studies.create import DEFAULT_SITES, MAX_SITES, new_federation
+from fedbucket.studies.create import DEFAULT_SITES, MAX_SITES, write_task_study
 from fedbucket.studies.create.deployed import deployed_federation
+from fedbucket.studies.create.methods import StudyOptions
 from fedbucket.studies.create.protection import DEFAULT_EPSILON
-from fedbucket.studies.create.templates import DP_SGD, FULL_BATCH, TEMPLATES
+from fedbucket.studies.create.templates import TEMPLATES
 from fedbucket.studies.create.trial_sites import OneTable, SiteData
 from fedbucket.studies.propose.preparation import FromFiles, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.ui.cli.brief import echo_lines
 from fedbucket.ui.cli.sections import SectionedCommand
-from fedbucket.ui.cli.study.new_text import format_table_study, format_task_study
+from fedbucket.ui.cli.study.new_text import format_deployed_study, format_table_study, format_task_study
+from fedbucket.ui.cli.study.new_training import TRAINING_FLAGS, TRAINING_OPTIONS, parse_clients, read_study_options
 from fedbucket.ui.cli.study.new_weights import WEIGHT_OPTIONS, check_weight_options, create_from_weights
 from fedbucket.ui.cli.study.request_options import NAMED_MODELS, REQUEST_CLASSES, RequestOptions
 from fedbucket.ui.cli.terminal import TABLE, plain_errors
@@ -41,6 +43,7 @@ _FLAGS = {  # maps each field of a request to the flag that sets it, for error m
     "labels": "--label",
     "units": "--unit",
     "masked": "--secure-aggregation",
+    **TRAINING_FLAGS,
 }
 _EXPECTED_TABLES = "expected tables after --from: fedbucket new NAME --from a.csv b.csv"
 _MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
@@ -90,14 +93,20 @@ _PRIVACY = [
         ["--epsilon"],
         type=click.FloatRange(min=0, min_open=True, max=LARGEST_EPSILON),
         metavar="E",
-        help=f"ε for one row or person, at δ = 1e-5.  [default with --from: {DEFAULT_EPSILON:g}; validation: "
-        f"{VALIDATION_EPSILON:g}]",
+        help="ε at δ = 1e-5. With --from, it protects one row or person, and otherwise what --protect names.  "
+        f"[default with --from: {DEFAULT_EPSILON:g}, or {VALIDATION_EPSILON:g} for a validation; otherwise no privacy]",
+    ),
+    click.Option(
+        ["--protect"],
+        type=click.Choice(["example", "client"]),
+        help="Without --from: whether ε protects one example or a whole site, which needs many sites. With example, "
+        "scripts call round.train() or round.submit_gradients().  [default: example; with --weights, client]",
     ),
     click.Option(["--no-privacy"], is_flag=True, help="No differential privacy: exact results."),
     click.Option(
         ["--secure-aggregation/--no-secure-aggregation", "masked"],
         default=None,
-        help="Mask the updates.  [default: from three sites on; with --weights, only with --epsilon]",
+        help="Mask the updates.  [default: from three sites on; without --from, only with --epsilon]",
     ),
     click.Option(
         ["--person"], metavar="COLUMN", help="The column that identifies a person; '' for none.  [default: detected]"
@@ -117,18 +126,10 @@ _WITHOUT_TABLES = [
         help="Start from a PyTorch task for images or text, or from scikit-learn.",
     ),
     click.Option(
-        ["--mechanism"],
-        type=click.Choice([FULL_BATCH, DP_SGD]),
-        metavar="NAME",
-        help=f"With --epsilon: {FULL_BATCH} takes one full-batch step in each of 100 rounds, and the sites share the "
-        f"noise. {DP_SGD} needs less computing, and adds more noise.  [default: {FULL_BATCH}]",
-    ),
-    click.Option(
-        ["--sampling-probability"],
-        type=click.FloatRange(0, 1, min_open=True),
-        metavar="Q",
-        help="With --epsilon, also for --protect example: the share of the examples in each step. Less saves "
-        "computing, and raises ε if secure aggregation fails.  [default: 1; proposed from 10,000 examples on]",
+        ["--client", "clients"],
+        multiple=True,
+        metavar="ID=EXAMPLES",
+        help="A site and its number of examples, which is its weight in the average. Repeatable.",
     ),
     click.Option(
         ["--deployed", "cards"],
@@ -140,11 +141,45 @@ _WITHOUT_TABLES = [
 _SECTIONS = {
     "Data and model": _DATA,
     "Differential privacy": _PRIVACY,
+    "Training": TRAINING_OPTIONS,
     **_MODEL_OPTIONS.sections,
     "Wording of the results, which changes no number": _LABELS,
     "Your own training code, instead of --from": _WITHOUT_TABLES,
     "Your own script at each site": WEIGHT_OPTIONS,
 }
+_OVERVIEW = f"""\
+Examples:
+  # Predict a risk or a value, from one table per site
+  fedbucket new study --from a.csv b.csv c.csv --target died
+  # Odds ratios (logistic regression), from one table of all sites
+  fedbucket new study --from all.csv --site-column site --model glm --target died
+  # Survival curves and hazard ratios
+  fedbucket new study --from a.csv b.csv --time months --event died=yes
+  # Classify texts, or images in a folder per class
+  fedbucket new study --from a.csv b.csv --text note --target diagnosis
+  fedbucket new study --from a b c --images
+  # A PyTorch task to edit, with synthetic data
+  fedbucket new study --template image --epsilon 4
+  # Initial weights, which each site trains with its own script
+  fedbucket new study --weights initial.npz --sites 3
+
+What ε protects, at δ = 1e-5:
+  With --from     One row, or one person if a column identifies persons. The
+                  default is ε = {DEFAULT_EPSILON:g}. --model trees has no privacy.
+  In a task       One example. Without --epsilon, there is no privacy.
+  With --weights  A whole site or, with --protect example, one example. Without
+                  --epsilon, there is no privacy.
+
+Main options:
+  --from TABLE…            Files, folders or bucket URLs, one per site.
+  --target COLUMN[=LEVEL]  The outcome, and its event.
+  --model MODEL            One of {", ".join(NAMED_MODELS)}.
+  --epsilon E              The privacy loss. Smaller protects better.
+  --no-privacy             No differential privacy: exact results.
+  --no-secure-aggregation  Let the coordinator see each site's own update.
+  --rounds N               The number of training rounds.
+  --help-all               Show all options, also for validating a model.
+"""
 
 
 def _list_examples() -> dict[str, str]:
@@ -156,7 +191,7 @@ def _list_examples() -> dict[str, str]:
     return examples
 
 
-@click.command(name="new", cls=SectionedCommand, sections=_SECTIONS, examples=_list_examples())
+@click.command(name="new", cls=SectionedCommand, sections=_SECTIONS, examples=_list_examples(), overview=_OVERVIEW)
 @click.argument("path", type=click.Path(path_type=Path), metavar="NAME")
 @click.argument("others", type=TABLE, nargs=-1, metavar="[TABLE]...")
 def command(
@@ -181,11 +216,9 @@ def command(
     task: str | None = None,
     **options: Any,
 ) -> None:
-    """Create a study: a prediction, regression, survival analysis or validation.
+    """Create a study from tables, images, texts or your own model.
 
-    The folder NAME is ready to run. The tables after --from are read on this machine to propose a schema. Only a table
-    that is divided among sites is copied. For a baseline table (Table 1) or a cohort count, follow with `fedbucket
-    statistics`.
+    The tables after --from are read on this machine, and the folder NAME is ready to run.
     """
     study_kind = _MODEL_OPTIONS.choose(options, model)
     _check_privacy_options(epsilon, no_privacy)
@@ -196,10 +229,9 @@ def command(
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
     needs_tables = has_table_options or not study_kind.is_default
-    if first is None:
-        has_privacy_option = epsilon is not None or no_privacy
-        _check_options_without_tables(cards, needs_tables, has_privacy_option)
-    _check_source_options(click.get_current_context().params)
+    values = click.get_current_context().params
+    _check_source_options(values, needs_tables)
+    study_options = read_study_options(values)
 
     # `naming_flags` rewords an error about a request's field, such as `columns`, to name its flag, --input.
     with plain_errors(), study_kind.naming_flags(), show_reading(sys.stderr):
@@ -217,19 +249,23 @@ def command(
             tables = _choose_tables([first, *others], site_column, sites)
             request = study_kind.build_request(scope, find_fitted_model)
             study_request = StudyRequest(analysis=request, scope=scope, masked=masked)
-            prepared = prepare_study(FromFiles(path, tables, epsilon), study_request)
+            prepared = prepare_study(FromFiles(path, tables, epsilon, study_options), study_request)
             assert prepared.trial is not None, "a study that is prepared from files has a folder to write"
             prepared.trial.write()
             echo_lines(format_table_study(path / "federation.toml", request, prepared.trial, prepared))
-        elif cards is not None:
-            settings_file = deployed_federation(path, cards)
-            echo_lines([f"Created {settings_file}", "next: review and edit it, then send it to the sites"])
         else:
-            task_template = TEMPLATES[template] if template else None
-            new_federation(
-                path, task_template, epsilon, mechanism, sites or DEFAULT_SITES, options.get("sampling_probability")
-            )
-            echo_lines(format_task_study(path / "federation.toml", task_template))
+            _create_without_tables(path, values, study_options)
+
+
+def _create_without_tables(path: Path, values: dict[str, Any], options: StudyOptions) -> None:
+    examples = parse_clients(values["clients"], values["sites"])
+    if values["cards"] is not None:
+        file = deployed_federation(path, values["cards"], options, examples)
+        echo_lines(format_deployed_study(file))
+        return
+    template = TEMPLATES.get(values["template"])
+    write_task_study(path, template, options, examples or values["sites"] or DEFAULT_SITES)
+    echo_lines(format_task_study(path / "federation.toml", template))
 
 
 def _check_privacy_options(epsilon: float | None, no_privacy: bool) -> None:
@@ -239,35 +275,24 @@ def _check_privacy_options(epsilon: float | None, no_privacy: bool) -> None:
         raise click.UsageError("expected either --epsilon with a number, or --no-privacy")
 
 
-def _check_options_without_tables(cards: Path | None, needs_tables: bool, has_privacy_option: bool) -> None:
-    """Raise UsageError if a command without --from has an option that needs tables, or that --deployed ignores."""
-    has_study_option = needs_tables or has_privacy_option
-    if cards is not None and has_study_option:
-        raise click.UsageError("--deployed takes no data, model or privacy option: edit the federation.toml it writes")
-    if needs_tables:
-        raise click.UsageError(_EXPECTED_TABLES)
-
-
-def _check_source_options(options: dict[str, Any]) -> None:
+def _check_source_options(values: dict[str, Any], needs_tables: bool) -> None:
     """Raise UsageError for an option that does not suit the study's source: --from, --template or --deployed."""
-    first_table = options["first"]
-    cards = options["cards"]
-    mechanism = options["mechanism"]
-    given_sources = [source for source in (first_table, cards, options["template"]) if source is not None]
-    if len(given_sources) > 1:
+    has_tables = values["first"] is not None
+    has_cards = values["cards"] is not None
+    if sum([has_tables, has_cards, values["template"] is not None]) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
-    creates_task = first_table is None and cards is None
-    if mechanism and not creates_task:
-        raise click.UsageError("--mechanism applies to a task: leave out --from and --deployed")
-    if options["sites"] and cards is not None:
+    if has_cards and needs_tables:
+        raise click.UsageError("--deployed takes no data or model option: edit the federation.toml it writes")
+    if has_cards and values["sites"]:
         raise click.UsageError("the cards of --deployed name the sites: leave out --sites")
-    if options["masked"] is not None and first_table is None:
-        raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
-    can_sample = first_table is None and options["epsilon"] is not None
-    if options["sampling_probability"] is not None and not can_sample:
-        raise click.UsageError("--sampling-probability needs --epsilon, and a task or --weights instead of --from")
-    if mechanism and options["epsilon"] is None:
-        raise click.UsageError("--mechanism needs --epsilon")
+    if has_cards and values["masked"]:
+        raise click.UsageError("--secure-aggregation needs the sites' own keys: add them to the file of --deployed")
+    if needs_tables and not has_tables:
+        raise click.UsageError(_EXPECTED_TABLES)
+    if has_tables and values["clients"]:
+        raise click.UsageError("the tables of --from name the sites: leave out --client")
+    if has_tables and values["protect"]:
+        raise click.UsageError("with --from, ε protects a row or a person: use --person instead of --protect")
 
 
 def _choose_tables(files: list[Path | str], site_column: str | None, sites: int | None) -> SiteData:

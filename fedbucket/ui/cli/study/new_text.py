@@ -10,6 +10,7 @@ from fedbucket.studies.create.templates import DP_SGD, TaskTemplate
 from fedbucket.studies.create.trial import Trial
 from fedbucket.studies.create.trial_sites import DATA_FOLDER
 from fedbucket.studies.propose.preparation import PreparedStudy
+from fedbucket.studies.propose.script_study_text import warn_of_fixed_clipping
 from fedbucket.studies.propose.trial_text import describe_privacy, describe_quorum, list_fields, list_left_out
 from fedbucket.ui.cli.brief import (
     format_command,
@@ -40,7 +41,7 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
         yield from wrap(note)
     if prepared.precision:  # a sentence on the expected width of the confidence intervals
         yield from wrap(prepared.precision)
-    yield from format_notices(prepared.notices)
+    yield from format_notices([*prepared.notices, *warn_of_fixed_clipping(settings, len(proposal.table.classes))])
     has_schema_from_data = bool(proposal.table.learned)
     if has_schema_from_data and settings.uses_dp:
         yield from wrap(
@@ -66,7 +67,8 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
     headline = f"Created {settings.name}: {settings.rounds} rounds of {_name_method(settings)} on synthetic data"
     yield from format_summary(headline, {name: value for name, value in fields.items() if value})
     if settings.uses_dp:
-        yield from format_notices(list_study_notices(settings))
+        classes = template.private.classes if template and template.private else None
+        yield from format_notices([*list_study_notices(settings), *warn_of_fixed_clipping(settings, classes)])
     elif template is None or template.private:  # the task also has settings for differential privacy
         yield "For differential privacy, create it with --epsilon 4."
     if template is not None and template.needs:
@@ -74,9 +76,21 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
     yield from format_command("next: ", ["fedbucket", "run", str(file)])
 
 
+def format_deployed_study(file: Path) -> Iterator[str]:
+    """Yield the output for the settings that were written from the sites' cards."""
+    settings = read_federation(file)
+    sizes = [f"{entry.id} ({entry.examples:,} examples)" for entry in settings.client]
+    yield from format_summary(
+        f"Created {file}", {"Sites": join_first_few(sizes), "Privacy": describe_privacy(settings)}
+    )
+    if settings.uses_dp:
+        yield from format_notices([*list_study_notices(settings), *warn_of_fixed_clipping(settings, classes=None)])
+    yield "next: review it, enter each site's real number of examples, and send it to the sites"
+
+
 def _name_method(settings: FederationSettings) -> str:
     """Return the phrase that completes "N rounds of …"."""
-    if settings.guarantee is None:  # no differential privacy
+    if settings.guarantee is None or not settings.protects_examples:
         return "training"
     if settings.samples_rounds:
         return f"one private step (a share of {settings.guarantee.round_sampling_rate:g} of the examples)"

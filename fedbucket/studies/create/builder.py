@@ -1,0 +1,122 @@
+"""Build the federation.toml of every new study: for tables, a task, the sites' own scripts or deployed sites."""
+
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from fedbucket.learners.proposals.defaults import CLIP_NORM, DEADLINE
+from fedbucket.protocol.clipping import require_safe_clip_norm
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.studies.create.methods import Method, StudyOptions
+from fedbucket.studies.create.protection import format_masks, format_privacy
+from fedbucket.studies.create.sampling import format_sampling
+from fedbucket.studies.create.settings_text import format_lines, format_section
+from fedbucket.studies.create.templates import DP_SGD
+
+_HEADING = "# What the parties agree on. Every setting: docs/reference/settings.md.\n"
+
+
+@dataclass(frozen=True)
+class Outline:
+    """What a study's source decides, before the user's options apply.
+
+    Attributes:
+        examples: each site's declared number of examples.
+        quorum: the default quorum without secure aggregation; None for a majority. With it, all sites must answer.
+        public_keys: each site's public masking key; empty without secure aggregation.
+        is_masking_optional, fallback_quorum: the markers of `protocol.settings.optional_masks`.
+        table: the text of the section [table].
+    """
+
+    name: str
+    examples: Mapping[str, int]
+    method: Method
+    quorum: int | None = None
+    public_keys: Mapping[str, str] = field(default_factory=dict)
+    is_masking_optional: bool = False
+    fallback_quorum: int | None = None
+    inboxes: Mapping[str, str | None] = field(default_factory=dict)
+    trainer: str | None = None
+    table: str = ""
+
+
+def build_federation(outline: Outline, options: StudyOptions) -> tuple[str, FederationSettings]:
+    """Return the text of federation.toml, and its settings.
+
+    Raises:
+        SettingsError: an option is invalid, or conflicts with another setting.
+        PrivacyError: the sites would refuse the clip norm.
+    """
+    share = options.sampling_probability
+    if share is None:
+        share = outline.method.sampling_probability
+    sampling = ""
+    if outline.method.mechanism == DP_SGD:
+        sampling = format_lines("privacy", {"sampling_probability": share})
+    elif options.epsilon is not None and share != 1:
+        unsampled = _parse(_format_federation(outline, options, sampling=""))
+        sampling = format_sampling(unsampled, share)
+
+    text = _format_federation(outline, options, sampling)
+    settings = _parse(text)
+    if settings.guarantee is not None and settings.protects_examples:
+        require_safe_clip_norm(settings.guarantee.clip_norm, f"{settings.name}: privacy.clip_norm")
+    return text, settings
+
+
+def _parse(text: str) -> FederationSettings:
+    return validate(FederationSettings, tomllib.loads(text), "the new study's settings")
+
+
+def _format_federation(outline: Outline, options: StudyOptions, sampling: str) -> str:
+    rounds = outline.method.rounds if options.rounds is None else options.rounds
+    train, strategy = _apply_learning_rate(outline.method, options.learning_rate)
+    sections = [
+        _HEADING + format_lines("", {"name": outline.name, "trainer": outline.trainer, "rounds": rounds}),
+        format_section("round", {"quorum": _choose_quorum(outline, options), "deadline": DEADLINE}),
+        format_section("train", train),
+        format_section("strategy", strategy),
+        _format_protection(outline, options, sampling),
+        format_section("metrics", {"share": "open"} if options.share_metrics else {}),
+        outline.table,
+    ]
+    for number, (client, examples) in enumerate(outline.examples.items()):
+        entry = {
+            "id": client,
+            "examples": examples,
+            "inbox": outline.inboxes.get(client),
+            "key": outline.public_keys.get(client),
+        }
+        sections.append("[[client]]\n" + format_lines("client", entry, with_comments=number == 0))
+    return "\n".join(section for section in sections if section)
+
+
+def _choose_quorum(outline: Outline, options: StudyOptions) -> int:
+    if options.quorum is not None:
+        return options.quorum
+    sites = len(outline.examples)
+    if outline.public_keys:
+        return sites
+    return outline.quorum or sites // 2 + 1
+
+
+def _apply_learning_rate(method: Method, rate: float | None) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+    """Return the settings of [train] and of [strategy], with the rate in the one that decides the step's size."""
+    if rate is None:
+        return method.train, method.strategy
+    if "learning_rate" in method.strategy:
+        return method.train, {**method.strategy, "learning_rate": rate}
+    if "learning_rate" in method.train:
+        return {**method.train, "learning_rate": rate}, method.strategy
+    raise SettingsError("--learning-rate", ["the sites' own code trains this study, at its own rate: leave it out"])
+
+
+def _format_protection(outline: Outline, options: StudyOptions, sampling: str) -> str:
+    clip_norm = CLIP_NORM if options.clip_norm is None else options.clip_norm
+    text = format_privacy(options.epsilon, options.unit or "example", outline.method.mechanism, clip_norm)
+    text += sampling
+    if outline.public_keys:
+        text += format_masks(outline.is_masking_optional, options.quorum or outline.fallback_quorum)
+    return text

@@ -1,0 +1,73 @@
+"""Outline the settings of a new table study: its method, its quorum and its secure aggregation."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fedbucket.learners.kinds import kind_named
+from fedbucket.learners.proposals.defaults import can_mask
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.self_tuning import FIXED_TABLE_STRATEGY
+from fedbucket.studies.create.builder import Outline
+from fedbucket.studies.create.methods import Method, StudyOptions, choose_method
+from fedbucket.studies.create.section import format_table_section
+from fedbucket.studies.create.templates import DP_SGD, PRIVATE_WITHOUT_TEMPLATE
+from fedbucket.tables.schema.proposal import SchemaProposal
+
+_DEFAULT_QUORUM = 2
+# Gradient descent at these rates does not overshoot on rows of norm at most 1.
+_LEARNING_RATES = {"classification": 4.0, "regression": 0.75}
+_GRADIENT_OPTIONS = ("mechanism", "clip_norm", "learning_rate", "sampling_probability", "share_metrics")
+
+
+def should_mask_table(masked: bool | None, num_clients: int, table: Table) -> bool:
+    """Return whether to use secure aggregation. `masked` is the user's choice, and None means wherever possible."""
+    is_possible = can_mask(num_clients, table.per_site)
+    if masked and not is_possible:
+        raise RequestError("masked", "secure aggregation needs at least three sites, and excludes results per site")
+    if masked is False:
+        return False
+    return is_possible
+
+
+def choose_table_method(table: Table, rounds: int, options: StudyOptions) -> Method:
+    """Return the method of a table model that takes `rounds` by default; raises RequestError for a useless option."""
+    if table.uses_sums:
+        for name in _GRADIENT_OPTIONS:
+            if getattr(options, name):
+                raise RequestError(name, f"the {table.model} model is not trained by gradient steps: leave it out")
+        return Method(rounds)
+    train = {"optimizer": "sgd", "learning_rate": _LEARNING_RATES[table.task]}
+    fixed = Method(rounds, train, FIXED_TABLE_STRATEGY)
+    method = choose_method(options, fixed, PRIVATE_WITHOUT_TEMPLATE._replace(classes=len(table.classes)))
+    if method.mechanism == DP_SGD:
+        return method
+    if "self_tuning" in method.strategy:
+        return replace(fixed, rounds=method.rounds, strategy=method.strategy)
+    return fixed
+
+
+def outline_table_study(
+    name: str,
+    proposal: SchemaProposal,
+    examples: Mapping[str, int],
+    method: Method,
+    public_keys: Mapping[str, str],
+    *,
+    is_masking_optional: bool,
+) -> Outline:
+    """Return the outline of a study with the proposed schema."""
+    table = proposal.table
+    quorum = len(examples)  # a study of all rows, such as a regression, needs every site
+    if table.holds_out_rows:
+        quorum = min(_DEFAULT_QUORUM, quorum)
+    return Outline(
+        name,
+        examples,
+        method,
+        quorum,
+        public_keys,
+        is_masking_optional,
+        fallback_quorum=None if kind_named(table.model).keeps_full_quorum else quorum,
+        table=format_table_section(table, proposal.ignored),
+    )
