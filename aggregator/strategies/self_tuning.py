@@ -34,6 +34,8 @@ def plan_tuned_round(strategy: FedAdaptive, inputs: Inputs, adam: Optimizer) -> 
     Raises:
         SumNormExceeded: the masked statistics are larger than honest clients can produce.
     """
+    if not inputs.settings.uses_dp:
+        return _plan_unclipped_round(inputs, adam)
     record = read_tuning_record(inputs.model.layout.metadata)
     if record is None or inputs.before is None:
         return _plan_histogram_round(inputs, adam)
@@ -57,6 +59,16 @@ def plan_tuned_round(strategy: FedAdaptive, inputs: Inputs, adam: Optimizer) -> 
     next_clip_norm = clip_control.adjust_clip_norm(clip_norm, statistics, record.smoothed_mass, target)
     plan = stepped_mean(inputs, "examples", with_growing_rates(adam, progress, round_, rounds))
     return replace(plan, metadata=_make_metadata(next_clip_norm, record))
+
+
+def _plan_unclipped_round(inputs: Inputs, adam: Optimizer) -> AggregationPlan:
+    """Plan a round without differential privacy, in which only the learning rates are tuned."""
+    if inputs.before is None:
+        progress = Progress(dict.fromkeys(inputs.model.layout.tensors, 0.0), momentum_square=0.0, moving_weights=0)
+    else:
+        progress = measure_progress(inputs.before)
+    round_ = int(inputs.model.layout.metadata["round"])
+    return stepped_mean(inputs, "examples", with_growing_rates(adam, progress, round_, inputs.settings.rounds))
 
 
 def _plan_histogram_round(inputs: Inputs, adam: Optimizer) -> AggregationPlan:

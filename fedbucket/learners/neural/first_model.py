@@ -66,7 +66,7 @@ def initial_model(
     base = base_of(task, module, other_seed)
     if publishes_spare_heads:
         base = without_spare_heads(base, module)
-    if settings.is_self_tuning and given is None and load is None:
+    if settings.has_growing_rates and given is None and load is None:
         shrink_fresh_embeddings(task, module, other_seed)
     metadata = {"federation": settings.name, "round": "0"}
     if base:

@@ -91,7 +91,7 @@ def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:
         others = [f"{symbol} = {format_compact(values[name])}" for name, symbol in symbols.items() if name in values]
         learning_rate = format_compact(values["learning_rate"])
         yield f"The server optimizer had a learning rate of {learning_rate}, with {series(others)}."
-    if settings.is_self_tuning:
+    if settings.has_growing_rates:
         yield "Each tensor's rate grew with the distance that it had moved, and all rates fell towards 0 at the end."
 
 

@@ -29,7 +29,7 @@ def list_conflicts(settings: FederationSettings) -> Iterator[str]:
     yield from _roster_conflicts(settings)
     yield from _study_conflicts(settings)
     yield from list_sampling_conflicts(settings)
-    if settings.is_self_tuning:
+    if settings.has_growing_rates:
         yield from list_tuning_conflicts(settings)
 
     if settings.is_external:

@@ -157,6 +157,11 @@ class FederationSettings(Message):
     @property
     def is_self_tuning(self) -> bool:
         """Whether each round's clip norm comes with its global model (`protocol.clipping`)."""
+        return self.has_growing_rates and self.uses_dp
+
+    @property
+    def has_growing_rates(self) -> bool:
+        """Whether the learning rates tune themselves. Without differential privacy, there is nothing else to tune."""
         return isinstance(self.strategy, FedAdaptive) and self.strategy.self_tuning
 
     @property

@@ -59,6 +59,8 @@ def list_tuning_conflicts(settings: "FederationSettings") -> Iterator[str]:
         yield f"rounds: self-tuning takes no step in the first round, so expected at least 2: {remedy}"
     for path, required in _REQUIRED.items():
         section, name = path.split(".")
+        if section == "privacy" and not settings.uses_dp:
+            continue
         value = getattr(getattr(settings, section), name, required)  # another mechanism lacks some of the settings
         if value != required:
             yield f"{path}: self-tuning needs {required!r}, got {value!r}: {remedy}"

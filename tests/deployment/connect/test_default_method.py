@@ -82,7 +82,6 @@ def test_an_unsafe_clip_norm_leaves_no_study(tmp_path):
     [
         {"privacy.clip_norm": 0.5},
         {"privacy.debias": "none"},
-        {"privacy.mechanism": "none"},
         {"strategy.weights": "uniform"},
         {"strategy.name": "fedyogi"},
         {"rounds": 1},
