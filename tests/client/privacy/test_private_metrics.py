@@ -19,6 +19,7 @@ from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.per_example.slots import random_slots
+from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.neural.training import count_correct
 from fedbucket.protocol.errors import ConsentRefused, SettingsError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
@@ -297,3 +298,10 @@ def test_parent_rejects_unagreed_metrics():
 def test_noised_metrics_need_a_supporting_mechanism(mechanism: str):
     with pytest.raises(SettingsError, match=r'metrics.share: "noised" works with'):
         agreed_settings(mechanism, metrics={"share": "noised", "noise_multiplier": METRIC_Z}, client=ROSTER)
+
+
+@pytest.mark.parametrize("labels", [torch.zeros(16), torch.zeros(16, dtype=torch.int64)])
+def test_a_model_with_one_output_has_no_noised_accuracy(labels):
+    task = task_of({"model": lambda: torch.nn.Linear(2, 1), "data": print}, version="")
+    with pytest.raises(UnsupportedModel, match="only one output"):
+        count_correct(task, task.model(0), TensorDataset(torch.ones(16, 2), labels), "cpu", ordered_slots(16))

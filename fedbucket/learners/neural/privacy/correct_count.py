@@ -172,6 +172,11 @@ def _are_correct(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tenso
             f"expected shapes (n, classes) and (n,), got {tuple(outputs.shape[1:])} and "
             f'{tuple(list_tensors(labels)[0].shape[1:])} for one example; set metrics.share = "none"'
         )
+    if outputs.shape[2] < 2:
+        raise UnsupportedModel(
+            f"{task.path}: a noised accuracy needs one output per class, and the model has only one output: give it "
+            'two, or set metrics.share = "none"'
+        )
     is_correct: torch.Tensor = (outputs.argmax(dim=2) == labels) & outputs.isfinite().all(dim=2)
     rows_per_example = is_correct.shape[1]
     correct_rows = is_correct.sum(dim=1)
