@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from fedbucket.ui.notebook.estimators import (
         FederatedRegressor as FederatedRegressor,
     )
+    from fedbucket.ui.notebook.rehearsal import simulate
     from fedbucket.ui.notebook.scorers import SiteScorer as SiteScorer
     from fedbucket.ui.notebook.script_study import new_from_model
     from fedbucket.ui.notebook.study import Study, StudyWarning
@@ -55,6 +56,7 @@ __all__ = [
     "new_from_model",
     "open",
     "run",
+    "simulate",
 ]
 # These are not in `__all__`, because `import *` must work without any extra.
 _NEED_SKLEARN = ("FederatedClassifier", "FederatedRegressor", "SiteScorer")
@@ -64,6 +66,7 @@ _LAZY = {
     "SiteScorer": "fedbucket.ui.notebook.scorers:SiteScorer",
     "new": "fedbucket.ui.notebook.creation:new",
     "new_from_model": "fedbucket.ui.notebook.script_study:new_from_model",
+    "simulate": "fedbucket.ui.notebook.rehearsal:simulate",
     "Account": "fedbucket.reports.content.measurements:Account",
     "FedbucketError": "fedbucket.protocol.errors:FedbucketError",
     "Measurement": "fedbucket.reports.content.measurements:Measurement",
@@ -184,6 +187,7 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
             client.final_model().load_into(model)
     """
     from fedbucket.deployment.connect.connection import Connection
+    from fedbucket.deployment.connect.progress import RoundLines
     from fedbucket.extras import wrap_user_errors
 
     def show_progress(line: str) -> None:
@@ -191,7 +195,7 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
             print(line, file=sys.stderr)
 
     with wrap_user_errors():
-        return Connection(Path(client), study, show_progress)
+        return Connection(Path(client), study, show_progress, RoundLines)
 
 
 def open(run: str | Path, federation: str | None = None) -> "Run":  # noqa: A001 - always called as fedbucket.open

@@ -45,7 +45,7 @@ def percent(share: float | None) -> str:
 
 def label(name: str) -> str:
     """Return a metric's display name: auc → AUC."""
-    if name in {"log_loss", "calibration_error", "predicted_over_observed", "share_above_cap"}:
+    if name in {"log_loss", "calibration_error", "predicted_over_observed", "share_above_cap", "loss_of_constant"}:
         return name.replace("_", " ")
     return {"auc": "AUC", "r2": "r²", "mae": "MAE", "mse": "MSE", "rmse": "RMSE"}.get(name, name)
 

@@ -32,6 +32,7 @@ KINDS: Mapping[str, str] = {
     "pytorch task": "neural.kind:NeuralKind",
     "numpy task": "arrays.kind:ArrayKind",
     "external": "external.kind:ExternalKind",
+    "rehearsal": "neural.rehearsal.site:RehearsalKind",
 }
 """The class of each value of `table.model` and of each kind of task. It is imported on first use."""
 
@@ -85,6 +86,8 @@ def kind_of(settings: FederationSettings, task: TaskCode | None = None) -> Model
         task: the task in a client's agreement. Without it, a study with a custom task gets the generic `TaskKind`,
             which treats the model only as weights to average.
     """
+    if settings.is_external and isinstance(task, Mapping):  # the sites' own code is at hand, as functions
+        return kind_named("rehearsal")(settings, task)
     if settings.is_external:  # the sites train with their own code, outside fedbucket
         return kind_named("external")(settings)
     # A table model that is not fitted from sums is trained by a task. If that task is known, it decides the kind.

@@ -138,6 +138,10 @@ class Site(ABC, Generic[Model]):
         """
         return []
 
+    def list_run_notices(self, model: Model, test: str | None) -> list[Notice]:
+        """Return the warnings for a local run's result that this site's checks and exact scores give."""
+        return []
+
     def count_unusable_held_out(self) -> int:
         """Return how many held-out rows have an input that the evaluation cannot use."""
         return 0

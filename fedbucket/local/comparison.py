@@ -21,6 +21,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.protocol.records import Metrics
 from fedbucket.reports.runs.folder import RunFolder
 
+_BASELINE_STAGE = "local-only and pooled baselines"
 _POOLED = ""  # stands for the pooled model among client ids; no client has an empty id
 _TEST_SET = ""  # the name of the common test set; the other evaluation sets are named after their clients
 
@@ -109,12 +110,13 @@ def _train_baselines(
 ) -> dict[str, dict[str, Scores]]:
     """Train the baselines, and return their scores by client (`_POOLED` for the pooled model) and evaluation set."""
     seconds_per_client = seconds / 2 / len(roster)  # half of the time; the pooled model gets the other half
+    progress.step(_BASELINE_STAGE, 0, len(roster) + 1)  # a simulator trains each model as soon as it is submitted
     jobs = {pool.submit("baseline", list(roster), seconds / 2): _POOLED}  # first, because it takes longest
     jobs |= {pool.submit("baseline", [client], seconds_per_client): client for client in roster}
     scores = {}
     for number, future in enumerate(as_completed(jobs), start=1):
         scores[jobs[future]] = value_of(future)
-        progress.step("local-only and pooled baselines", number, len(jobs))
+        progress.step(_BASELINE_STAGE, number, len(jobs))
     progress.end()
     return scores
 

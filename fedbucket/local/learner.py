@@ -20,7 +20,7 @@ from fedbucket.local.common_test_set import open_test_source, require_readable_t
 from fedbucket.local.own_baselines import OwnScores, score_own_models, score_pooled_boosting
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound, TaskError, TooFewRows
-from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.stores import ANY_SIZE
 from fedbucket.reports.runs.downloads import lease_downloads
@@ -78,7 +78,8 @@ class LocalSites:
         try:
             self._first_site.check_test_set(self._test_source)
         except TaskError as error:
-            raise TaskError(f"{self._federation.path / 'local.toml'}, test: {error}") from error
+            where = "test" if self._federation.functions else f"{self._federation.path / 'local.toml'}, test"
+            raise TaskError(f"{where}: {error}") from error
 
     def first_model(self, init: Path | None = None) -> bytes:
         """Return global model 0, with the weights in the file `init` if one is given."""
@@ -161,6 +162,14 @@ class LocalSites:
             return []
         by_site = {client: self._site(client).check_calibration(model) for client in self._roster}
         return warn_of_miscalibration(by_site, self.kind.calibration_remedy)
+
+    def run_notices(self, round_: int) -> list[Notice]:
+        """Return the sites' warnings about a run whose final model is global model `round_`."""
+        model = self._first_site.open_model(self._read_model(round_))
+        notices = list(self._first_site.list_run_notices(model, self._test_source))
+        for client in self._roster[1:]:
+            notices += self._site(client).list_run_notices(model, test=None)
+        return list(without_repeats(notices))
 
     def sample_notices(self) -> list[Notice]:
         """Return a warning if the baselines and personalised models have seen only a sample of large tables."""

@@ -188,7 +188,9 @@ def _add_local_notices(
     notices += _check_tasks(federation, pool)
     if comparison.alone and federation.settings.uses_sums:  # `alone` holds the local-only models' scores
         notices += pool.call("sample_notices")  # warns if the baselines saw only a sample of a large table
-    if comparison.alone and not federation.settings.uses_sums:
+    if federation.functions:
+        notices += pool.call("run_notices", summary.rounds)
+    elif comparison.alone and not federation.settings.uses_sums:
         notices.append(_UNTUNED_BASELINES)
     if local.test is not None and local.split == _TEMPLATE_SPLIT:
         notices.append(_TEMPLATE_TEST_SET)

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.learners.results.scores import is_error
+from fedbucket.learners.results.scores import RATIO, is_error
 from fedbucket.local.executor import Executor, value_of
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.settings import FederationSettings
@@ -72,7 +72,7 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
     for metrics in metric_sets:
         if not metrics.get("constant"):
             continue
-        for name in metrics["federated"].keys() & metrics["constant"].keys():
+        for name in (metrics["federated"].keys() & metrics["constant"].keys()) - {RATIO}:
             federated_values.setdefault(name, []).append(metrics["federated"][name])
             constant_values.setdefault(name, []).append(metrics["constant"][name])
     if not federated_values:

@@ -104,6 +104,7 @@ class Worker:
             pace=Pace(time.monotonic, _CHECKPOINT_SECONDS),
             open_key=partial(open_key, self._federation.client_folder, os.environ),
             contents=self._contents,
+            has_external_weights=self._federation.functions is not None,
         )
 
 

@@ -18,19 +18,18 @@ import numpy as np
 
 from fedbucket.aggregator.public_view import public_outcome
 from fedbucket.client import rounds
-from fedbucket.client.assignment import Assignment, Learn
+from fedbucket.client.assignment import Learn
 from fedbucket.client.consent import require_agreement
 from fedbucket.client.context import Client
 from fedbucket.client.round_status import has_answered, is_round_open
-from fedbucket.client.update import Learned
 from fedbucket.deployment.connect.agreed_model import AgreedTensors
 from fedbucket.deployment.connect.gradient_probe import GradientProbe
-from fedbucket.deployment.connect.metrics import select_shared_metrics
+from fedbucket.deployment.connect.metrics import Measure, learn_with_metrics
+from fedbucket.deployment.connect.progress import StepLines
 from fedbucket.deployment.connect.pytorch import ModuleTrainer
 from fedbucket.deployment.connect.round import Round as Round
 from fedbucket.deployment.connect.selection import Participant
 from fedbucket.deployment.connect.weights import GlobalModel, check_trained_weights_allowed, make_update
-from fedbucket.deployment.self_hosted.client_loop import describe_spending
 from fedbucket.deployment.self_hosted.polling import SHORTEST_PAUSE, Pacing, WatchedFile
 from fedbucket.learners.tasks.fit_warnings import list_fit_warnings
 from fedbucket.learners.tasks.tensor_roles import list_variances
@@ -73,6 +72,7 @@ class Connection:
 
     Args:
         report: called with each line of progress.
+        lines: chooses those lines.
 
     Attributes:
         study: the study's full name.
@@ -80,11 +80,14 @@ class Connection:
         gradient_probe: tests the function of `Round.submit_gradients`.
     """
 
-    def __init__(self, path: Path, study: str | None, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, path: Path, study: str | None, report: Callable[[str], None], lines: type[StepLines] = StepLines
+    ) -> None:
         self._file = WatchedFile(path.absolute())
         self._participant = Participant(path)
         self.study = self._participant.choose_study(study)
         self._report: Callable[[str], None] = lambda line: report(escape_invisible(f"{self.study}: {line}"))
+        self._lines = lines(self._report)
         self._finished: Finished | None = None
         self._submitted_round: int | None = None
         self._missed_round: int | None = None
@@ -181,6 +184,31 @@ class Connection:
         self._warn_of_poor_fit(best.round)
         return GlobalModel(best.round, self._read_model(best.round))
 
+    def evaluate(
+        self,
+        model: Any,
+        held_out: Any,
+        loss: Callable[[Any, Any], Any] | None = None,
+        *,
+        collate: Callable[[list[Any]], Any] | None = None,
+    ) -> dict[str, float]:
+        """Measure the study's final model on this site's held-out examples. The figures are exact, and are not sent.
+
+        The arguments are those of `Round.train`, and the module stays unchanged. A poor result also logs a warning.
+
+        Returns:
+            "loss" and, if one exists, "loss_of_constant". A classifier also has "accuracy". A model of a yes-or-no
+            outcome has "auc" and "predicted_over_observed". A measure that is undefined on these examples is left out.
+
+        Example:
+            print(client.evaluate(model, held_out, loss))
+        """
+        device = self._participant.client.settings.device
+        measures, notices = self.trainer.measure(model, held_out, loss, collate, self.final_model().content, device)
+        for notice in notices:
+            self._warn_once(notice.code, str(notice))
+        return measures
+
     def submit(
         self,
         number: int,
@@ -193,11 +221,14 @@ class Connection:
         check_trained_weights_allowed(self.settings)  # raises only if the study protects single examples
         return self._release(number, model_sha256, partial(make_update, weights), metrics)
 
-    def submit_step(self, round_: Round, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
+    def submit_step(
+        self, round_: Round, learn: Learn, metrics: Mapping[str, Any] | None, measure: Measure | None = None
+    ) -> bool:
         """Upload the update of `Round.train` or `Round.submit_gradients`.
 
         Args:
             learn: computes the update, and clips each example's gradient as it does so.
+            measure: computes further metrics, if the study shares any.
         """
         if not self.settings.protects_examples:
             raise TaskError(
@@ -205,14 +236,21 @@ class Connection:
                 "create a study with `--epsilon 4 --protect example`. Nothing was charged or sent"
             )
         try:
-            return self._release(round_.number, sha256(round_.content), learn, metrics)
+            return self._release(round_.number, sha256(round_.content), learn, metrics, measure)
         except RoundClosed:
             self._missed_round = round_.number
             round_label = self._name_round(round_.number)
             self._warn_once("missed-round", f"{round_label} closed before {self.id} answered. Nothing was charged")
             return False
 
-    def _release(self, number: int, model_sha256: str, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
+    def _release(
+        self,
+        number: int,
+        model_sha256: str,
+        learn: Learn,
+        metrics: Mapping[str, Any] | None,
+        measure: Measure | None = None,
+    ) -> bool:
         """Answer a round; raises RoundClosed. Return False if the round already had an update from this client."""
         client = self._prepare()
         round_label = self._name_round(number)
@@ -220,7 +258,7 @@ class Connection:
             new_releases: list[keys.Release] = []
             submitting_client = replace(
                 client,
-                learn=partial(self._learn_with_metrics, learn, metrics),
+                learn=partial(learn_with_metrics, learn, metrics, measure, partial(self._warn_once, "no-evaluation")),
                 has_external_weights=True,
                 downloaded_model=self._find_download(number, model_sha256),
                 on_release=new_releases.append,
@@ -233,8 +271,7 @@ class Connection:
             # earlier release again, and these weights were not used.
             if answer is not None and new_releases:
                 self._submitted_round = number
-                spending = describe_spending(client, self.settings, after_update=True)
-                self._report(f"{round_label}: uploaded {self._parent.url}/{answer}{spending}")
+                self._lines.uploaded(round_label, f"{self._parent.url}/{answer}", client, self.settings)
                 return True
 
         if exists(self._parent, str(keys.Answer(self.study, self.id, number))):
@@ -245,13 +282,6 @@ class Connection:
             f"{self.study}: {round_label} has closed, so these weights are stale. They were neither charged nor sent: "
             "fetch the current global model, and train from it"
         )
-
-    def _learn_with_metrics(self, learn: Learn, metrics: Mapping[str, Any] | None, assignment: Assignment) -> Learned:
-        # Use the assignment's settings, which have passed the consent check. `self.settings` would read them from the
-        # parent's bucket again, and they might have changed.
-        warn = partial(self._warn_once, "no-evaluation")
-        shared = select_shared_metrics(metrics, assignment.settings, self.id, warn)
-        return replace(learn(assignment), metrics=shared)
 
     def _warn(self, code: Code, message: str) -> None:
         log.warning("%s", Notice(code, f"{self.study}: {message}").line)
@@ -301,9 +331,11 @@ class Connection:
         yield  # the first attempt needs no pause
 
         is_first_pause = True
+        report_time = time.monotonic() + self._lines.silent_seconds
         while time.monotonic() < deadline:
-            if is_first_pause:
+            if time.monotonic() >= report_time:
                 self._report(f"waiting for {awaited}")
+                report_time = math.inf
             pause = pacing.next_pause(has_progressed=is_first_pause)  # so that the pauses start at their shortest
             seconds_left = max(0.0, deadline - time.monotonic())
             time.sleep(min(pause, seconds_left))
@@ -335,7 +367,7 @@ class Connection:
         number = client.models.find_newest(self._parent, self.study)
         answer = rounds.sweep_federation(client, require_agreement(client.settings, self.study))
         if isinstance(answer, keys.UnmaskAnswer):
-            self._report(f"{self._name_round(answer.round)}: answered the request to unmask the sum")
+            self._lines.unmasked(self._name_round(answer.round))
         elif answer is not None and answer.withdrawn:
             log.warning("%s", Notice("missed-round", self._describe_withdrawal(answer.round)).line)
         elif answer is not None:

@@ -1,14 +1,41 @@
 """Check the metrics that a user's training script submits with its update, before any privacy budget is charged."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from fedbucket.client.assignment import Assignment, Learn
+from fedbucket.client.update import Learned
 from fedbucket.learners.tasks.code import drop_undefined_metrics, require_usable_metrics
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import FederationSettings
+
+Measure = Callable[[bytes, str], tuple[Metrics, list[Notice]]]
+"""(a global model's weight file, a device) → its measures on held-out examples, and warnings about them."""
+
+
+def learn_with_metrics(
+    learn: Learn,
+    metrics: Mapping[str, Any] | None,
+    measure: Measure | None,
+    warn: Callable[[str], None],
+    assignment: Assignment,
+) -> Learned:
+    """Return the update of `learn`, with the metrics that the study shares."""
+    assert assignment.client is not None, "a round names its client"
+    settings = assignment.settings  # these have passed the consent check, whereas the bucket's might have changed
+    if measure is not None and settings.metrics.share != "open":
+        warn("held_out is not measured, because the study does not share metrics: use client.evaluate() at the end")
+    elif measure is not None:
+        measures, _ = measure(assignment.model, assignment.client.device)  # an early model is expected to be poor
+        if metrics is None or isinstance(metrics, Mapping):  # anything else is refused below
+            metrics = {**measures, **(metrics or {})}
+    shared = select_shared_metrics(metrics, settings, assignment.client.id, warn)
+    return replace(learn(assignment), metrics=shared)
 
 
 def select_shared_metrics(

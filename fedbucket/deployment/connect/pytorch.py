@@ -1,6 +1,8 @@
 """Train and load a user's PyTorch module for `fedbucket.connect`. PyTorch is imported only when a module is passed."""
 
 import inspect
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -9,9 +11,12 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.update import Learned
 from fedbucket.deployment.connect.agreement import describe_undeclared_ties, require_trained
+from fedbucket.learners.kind import Functions
 from fedbucket.learners.tasks.tensor_roles import group_tied_names, list_trained, map_tied_names
 from fedbucket.protocol.clipping import STATISTICS
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 
@@ -64,6 +69,12 @@ class ModuleTrainer:
         difference = {name: step for name, step in learned.difference.items() if name in uploaded_names}
         return replace(learned, difference=difference)
 
+    def measure(
+        self, model: Any, held_out: Any, loss: Any, collate: Any, content: bytes, device: str
+    ) -> tuple[Metrics, list[Notice]]:
+        """Return the measures of the global model in `content`, and any warnings. See `Connection.evaluate`."""
+        return self._get_script_model(model).measure(content, held_out, loss, collate, device)
+
     def _get_script_model(self, model: Any) -> "ScriptModel":
         """Return the `ScriptModel` of `model`, which is reused for as long as the script passes the same model."""
         from fedbucket.learners.neural.script_model import ScriptModel
@@ -97,3 +108,25 @@ def count_classes(model: Any, loss: Any) -> int | None:
     from fedbucket.learners.neural.script_model import count_script_classes
 
     return count_script_classes(model, loss)
+
+
+def arrange_rehearsal(
+    model: Any, data: Any, test: Any, sites: int | None, **optional: Any
+) -> tuple[dict[str, int], Functions]:
+    """Return each site's number of examples, and the functions of a task, from the arguments of `simulate`."""
+    from fedbucket.learners.neural.rehearsal.examples import arrange_examples
+
+    examples = arrange_examples(data, test, sites)
+    sizes = {site: len(dataset) for site, dataset in examples.training.items()}
+    return sizes, examples.list_functions(model, **optional)
+
+
+@contextmanager
+def keeping_generators() -> Iterator[None]:
+    """Allow gradients within the block, and leave the user's random generators as they were."""
+    import torch
+
+    from fedbucket.learners.neural.generators import keep_generators
+
+    with keep_generators(), torch.enable_grad():
+        yield

@@ -70,6 +70,7 @@ class Round(GlobalModel):
         *,
         collate: Callable[[list[Any]], Any] | None = None,
         metrics: Mapping[str, Any] | None = None,
+        held_out: Any = None,
     ) -> bool:
         """Train a copy of a PyTorch model with differential privacy for each example, and upload the update.
 
@@ -80,6 +81,8 @@ class Round(GlobalModel):
             loss: loss(output, target), the mean over a batch; None for cross entropy.
             collate: makes a batch from a list of examples, as in a task.
             metrics: the global model's metrics by name. They are sent only with `metrics.share = "open"`.
+            held_out: examples on which to measure the round's global model, as `Connection.evaluate` does. The
+                measures are sent like `metrics`: without noise, and only if the study shares metrics.
 
         Returns:
             False, with a warning and without a charge, if the round has closed or already has this site's update.
@@ -91,7 +94,8 @@ class Round(GlobalModel):
             round.train(model, dataset, torch.nn.functional.cross_entropy)
         """
         learn = partial(self.connection.trainer.train, model, dataset, loss, collate)
-        return self.connection.submit_step(self, learn, metrics)
+        measure = None if held_out is None else partial(self.connection.trainer.measure, model, held_out, loss, collate)
+        return self.connection.submit_step(self, learn, metrics, measure)
 
     def submit_gradients(
         self,

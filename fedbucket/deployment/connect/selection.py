@@ -18,11 +18,34 @@ from fedbucket.protocol.consortium.records import Opening
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import ConsentRefused, NotFound, SettingsError, UpgradeNeeded
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.settings import FederationSettings, read_client
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
 from fedbucket.protocol.settings.external import EXTERNAL
 from fedbucket.protocol.settings.reading import read_toml
 from fedbucket.protocol.stores import Store, exists
 from fedbucket.wording import join_first_few
+
+
+def _read_site_settings(path: Path) -> ClientSettings:
+    """Read a client.toml; raises SettingsError, with the next step, for any part of a study that has not started."""
+    if (path / "federation.toml").is_file():
+        raise _make_draft_error(path, path / "federation.toml", "is the study's folder")
+    content = read_toml(path)
+    if "trainer" in content and "client" in content:
+        raise _make_draft_error(path, path, "is the study's federation.toml")
+    settings = read_client(path)
+    draft = path.parent.parent / "federation.toml"
+    if settings.state is None and draft.is_file():
+        raise _make_draft_error(path, draft, "is a draft, without `state` and the coordinator's bucket")
+    return settings
+
+
+def _make_draft_error(path: Path, federation: Path, finding: str) -> SettingsError:
+    problem = (
+        f"{finding}: expected one site's settings file. On this machine, run `fedbucket emulate {federation}`, and "
+        "connect to a file that it prints. In a consortium, use the file that `fedbucket join` wrote. To rehearse in "
+        "one call, use fedbucket.simulate()"
+    )
+    return SettingsError(str(path), [problem])
 
 
 class Participant:
@@ -31,14 +54,7 @@ class Participant:
     def __init__(self, path: Path) -> None:
         self._source = str(path)
         folder = path.resolve().parent
-        content = read_toml(path)
-        is_federation_file = "trainer" in content and "client" in content
-        if is_federation_file:
-            problem = (
-                "is the study's federation.toml: expected one site's settings file, as `emulate` or `join` writes it"
-            )
-            raise SettingsError(self._source, [problem])
-        settings = read_client(path)
+        settings = _read_site_settings(path)
         self.client = deployed(
             settings, folder, data=folder, source=self._source, is_function=False, environment=os.environ
         )

@@ -81,5 +81,5 @@ class ExternalKind(TaskKind):
         return TaskError(
             f'{self.settings.name} has trainer = "external": each site\'s own code trains and evaluates it, with '
             "fedbucket.connect() or `fedbucket client fetch` and `client submit`. To try it on this machine, run "
-            "`fedbucket emulate`"
+            "`fedbucket emulate` on its federation.toml. To rehearse it in one call, use fedbucket.simulate()"
         )

@@ -75,9 +75,11 @@ class NeuralKind(TaskKind):
     @classmethod
     def load_with_task(cls, weights: bytes, task: TaskCode, table: Table | None) -> Any:
         """Return the task's module with the weights of a file, in evaluation mode."""
+        from fedbucket.learners.neural.generators import keep_generators
         from fedbucket.learners.neural.weights import load_into
 
-        module = _open_task(task, table, version="").model(seed=0)  # only training checkpoints need a version
+        with keep_generators():
+            module = _open_task(task, table, version="").model(seed=0)  # only training checkpoints need a version
         load_into(module, weights)
         return module.eval()
 

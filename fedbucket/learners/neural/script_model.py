@@ -28,10 +28,12 @@ from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.known_classes import count_known_classes
 from fedbucket.learners.neural.local_training import LocalTraining
+from fedbucket.learners.neural.rehearsal.held_out import measure_held_out
 from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.learners.neural.weights import find_ties, load_into
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.weights import layout
 
@@ -112,7 +114,7 @@ class ScriptModel:
         self, model: Any, normals: NoiseSource, uniforms: NoiseSource, *, may_hold_global_weights: bool
     ) -> None:
         self.original = model
-        self._build = _make_builder(model, reinitialise=may_hold_global_weights)
+        self._build = make_builder(model, reinitialise=may_hold_global_weights)
         self._normals = normals
         self._uniforms = uniforms
         self._dataset: Any = None
@@ -123,7 +125,7 @@ class ScriptModel:
     def train(self, assignment: Assignment, dataset: Any, loss: Any, collate: Any) -> Learned:
         """Train the assignment's global model on `dataset`, and return the update; raises as `LocalTraining` does."""
         assert assignment.client is not None, "a round names its client"
-        self._dataset = _to_dataset(dataset)
+        self._dataset = to_dataset(dataset, "round.train()")
         client = assignment.client.model_copy(update={"data": ""})  # the script has read the data
         arguments = (client, loss, collate)
         with keep_generators(), torch.enable_grad():
@@ -132,6 +134,13 @@ class ScriptModel:
                 self._checked_arguments = arguments
             # No digest identifies a script's code, so a checkpoint could not be resumed safely.
             return self._training(replace(assignment, checkpointer=NO_CHECKPOINTS))
+
+    def measure(
+        self, content: bytes, held_out: Any, loss: Any, collate: Any, device: str
+    ) -> tuple[Metrics, list[Notice]]:
+        """Return the measures of the global model in `content`, and any warnings; raises TaskError."""
+        functions = {"model": self._build, "data": self._read_split, "loss": loss, "collate": collate}
+        return measure_held_out(_build_task(functions, "held_out"), content, to_dataset(held_out, "held_out"), device)
 
     def _prepare_training(
         self, client: ClientSettings, settings: FederationSettings, loss: Any, collate: Any
@@ -167,28 +176,28 @@ def _build_task(functions: dict[str, Any], name: str) -> Task:
 
 
 def _build_task_without_data(model: Any, name: str) -> Task:
-    return _build_task({"model": _make_builder(model), "data": lambda *_: None}, name)
+    return _build_task({"model": make_builder(model), "data": lambda *_: None}, name)
 
 
-def _to_dataset(dataset: Any) -> Any:
-    """Return a script's Dataset, or a Dataset of its tuple (inputs, targets); raise TaskError for anything else."""
+def to_dataset(dataset: Any, call: str) -> Any:
+    """Return a script's Dataset, or a Dataset of its tuple (inputs, targets); raises TaskError, which names `call`."""
     if hasattr(dataset, "to_numpy"):  # a data frame or a series
         raise TaskError(
-            "round.train(): expected a tuple (inputs, targets), such as (frame[columns], frame[target]), got one "
+            f"{call}: expected a tuple (inputs, targets), such as (frame[columns], frame[target]), got one "
             f"{type(dataset).__name__}. Nothing was charged or sent"
         )
     is_array_tuple = isinstance(dataset, tuple) and dataset and all(map(_has_axes, dataset))
     if is_array_tuple:
         if len({len(part) for part in dataset}) > 1:
-            raise TaskError("round.train(): expected inputs and targets of one length. Nothing was charged or sent")
-        dataset = TensorDataset(*map(_to_tensor, dataset))
+            raise TaskError(f"{call}: expected inputs and targets of one length. Nothing was charged or sent")
+        dataset = TensorDataset(*(_to_tensor(part, call) for part in dataset))
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
         raise TaskError(
-            f"round.train(): expected a Dataset with a length, got {type(dataset).__name__}. fedbucket makes the "
+            f"{call}: expected a Dataset with a length, got {type(dataset).__name__}. fedbucket makes the "
             "batches: for a DataLoader, pass its `dataset`. Nothing was charged or sent"
         )
     if not len(dataset):
-        raise TaskError("round.train(): the data set has no examples. Nothing was charged or sent")
+        raise TaskError(f"{call}: the data set has no examples. Nothing was charged or sent")
     return dataset
 
 
@@ -196,7 +205,7 @@ def _has_axes(value: Any) -> bool:
     return bool(getattr(value, "shape", ()))
 
 
-def _to_tensor(part: Any) -> torch.Tensor:
+def _to_tensor(part: Any, call: str) -> torch.Tensor:
     """Convert an array, a data frame or a series to a tensor.
 
     An array keeps its dtype. A series of integers or Booleans becomes int64. Any other series, and every data frame,
@@ -211,11 +220,11 @@ def _to_tensor(part: Any) -> torch.Tensor:
         return torch.from_numpy(values.astype(np.float64, order="C")).to(torch.get_default_dtype())
     except (TypeError, ValueError) as error:
         raise TaskError(
-            f"round.train(): expected inputs and targets of numbers ({error}). Nothing was charged or sent"
+            f"{call}: expected inputs and targets of numbers ({error}). Nothing was charged or sent"
         ) from error
 
 
-def _make_builder(model: Any, *, reinitialise: bool = False) -> Callable[[], Any]:
+def make_builder(model: Any, *, reinitialise: bool = False) -> Callable[[], Any]:
     """Return a function that builds the model: `model` itself if it is a function, or else one that copies it."""
     if has_keras_layers(model):
         raise TaskError("a copy of a Keras model can rename its weights: pass the function that builds it instead")

@@ -11,7 +11,10 @@ from fedbucket.protocol.documents import Document
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 
-Answer = Literal["majority class", "mean"]
+Answer = Literal["majority class", "mean", "constant"]
+
+RATIO = "predicted_over_observed"  # it is best at 1, so a difference in it is no gain
+CONSTANT_LOSS = "loss_of_constant"
 
 _ERROR_METRIC_WORDS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
 # These also match within a word, as in "logloss" and "BCELoss".
@@ -42,7 +45,7 @@ class Scores(Document):
 
 
 class ConstantScores(Scores):
-    """The scores of the constant baseline: the majority class, or the mean."""
+    """The scores of the constant baseline: the majority class, the mean, or whatever has the lowest loss."""
 
     answer: Answer
 
@@ -104,7 +107,8 @@ def is_error(metric: str) -> bool:
 @renamed_arguments(over="reference")
 def gains(model: Scores, reference: Scores) -> dict[str, Gain]:
     """Return the gain of `model` over another model on the same rows, by metric."""
-    return {name: _gain(model, reference, name) for name in model.metrics if name in reference.metrics}
+    names = [name for name in model.metrics if name in reference.metrics and name != RATIO]
+    return {name: _gain(model, reference, name) for name in names}
 
 
 def _gain(model: Scores, reference: Scores, metric: str) -> Gain:

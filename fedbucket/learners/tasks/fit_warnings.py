@@ -77,11 +77,16 @@ def judge_tuned_fit(record: TuningRecord | None, settings: FederationSettings) -
         yield Notice("excess-noise", sentence, "The model may have learned little.", remedy)
 
 
+def find_first_late_round(round_: int) -> int:
+    """Return the number of the only earlier model that the warnings about global model `round_` may need."""
+    return round_ - math.ceil(_LATE_SHARE * round_)
+
+
 def _still_moves_fast(store: Store, settings: FederationSettings, round_: int) -> bool:
     """Return whether a tensor moved in the last rounds almost as it would under a constant gradient."""
     strategy = settings.strategy
     assert isinstance(strategy, FedAdaptive), "`has_fixed_tuning` requires FedAdam"
-    first_round = round_ - math.ceil(_LATE_SHARE * round_)
+    first_round = find_first_late_round(round_)
     try:
         earlier = open_model(store, settings.name, first_round)
     except NotFound:  # a bucket may expire old models

@@ -10,6 +10,7 @@ A *gain* is the federated model's improvement over a baseline. The argument `nam
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 
 from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS, MODEL_ORDER, MetricComparison, metric_order
 from fedbucket.learners.results.exhibits import CI, Axis, Figure, Mark, RoundsPlot, Row, Table
@@ -119,13 +120,35 @@ def _tabulate_test_gains(run: RunFacts, headings: Mapping[str, str]) -> Iterator
         for baseline in baselines:
             gain = result.gains.get(baseline)
             cells.append(NOT_GIVEN if gain is None else format_gain(name, gain))
-        rows.append(Row(label(name), tuple(cells)))
+        if result.gains:
+            rows.append(Row(label(name), tuple(cells)))
 
     notes = ["A positive gain favours the federated model."]
     if "accuracy" in run.results:
         notes.append(_PERCENTAGE_POINTS_NOTE)
     columns = [f"Over {headings[baseline].lower()}" for baseline in baselines]
     yield Table("gains", f"Gain of the federated model ({CI})", ("Measure", *columns), tuple(rows), tuple(notes))
+
+
+def tabulate_rivals(run: RunFacts) -> Iterator[Table]:
+    """Yield a row of test metrics for each model and, if the sites have test rows of their own, a row for each site."""
+    if not run.results:
+        return
+
+    def format_row(heading: str, results: Mapping[str, MetricComparison], model: str) -> Row:
+        return Row(heading, tuple(_format_value(results[name], model) for name in run.results))
+
+    has_own_rows = any(client.uses_own_rows for client in run.by_client)
+    rows = []
+    for model in _list_models(run.results.values(), MODEL_ORDER):
+        if model != "alone":
+            rows.append(format_row(model, run.results, model))
+        elif not has_own_rows:
+            rows += [format_row(f"{client.client} alone", client.results, model) for client in run.by_client]
+    caveat = " (exact figures, not covered by ε)" if run.private else ""
+    yield Table("rivals", f"On {describe_test_set(run)}{caveat}", ("", *map(label, run.results)), tuple(rows))
+    if has_own_rows:
+        yield replace(tabulate_sites(run, list_site_metrics(run)[0]), notes=())
 
 
 def tabulate_sites(run: RunFacts, name: str) -> Table:

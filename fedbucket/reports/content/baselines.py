@@ -17,6 +17,7 @@ from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import Exhibit, Table
 from fedbucket.learners.results.gains import gains_of
 from fedbucket.learners.results.lenient import as_mapping
+from fedbucket.learners.results.scores import CONSTANT_LOSS, RATIO
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.baseline_exhibits import (
@@ -208,8 +209,17 @@ def _answer_from_leading_metric(run: RunFacts) -> Answer | None:
             leading_metric = metric_order(round_.shared_mean)[0]
             figure = f"a mean {label(leading_metric)} of {metric(leading_metric, round_.shared_mean[leading_metric])}"
             when = "In the last round" if round_ is run.rounds[-1] else "In the last round that had metrics"
-            return Answer(f"{when}, the sites reported ", figure, ".")
+            return Answer(f"{when}, the sites reported ", figure, _qualify_shared(leading_metric, round_.shared_mean))
     return None
+
+
+def _qualify_shared(name: str, means: Mapping[str, float]) -> str:
+    """Return the end of a sentence on a shared metric, with the figure that a reader needs beside it."""
+    if name == "loss" and CONSTANT_LOSS in means:
+        return f", against {metric(name, means[CONSTANT_LOSS])} for a constant."
+    if name == "auc" and RATIO in means:
+        return f", and a mean ratio of predicted to observed events of {metric(RATIO, means[RATIO])}."
+    return "."
 
 
 def _compare_with_baselines(where: str, name: str, values: Mapping[str, float], run: RunFacts) -> Answer:

@@ -12,7 +12,7 @@ from fedbucket.wording import capitalize_first
 OWN_ROWS = "the sites' own held-out rows"
 BASELINE_TRAINING = (
     "Local-only models are trained on one site's data, and the pooled model on all data, both without noise "
-    "and until convergence or a training limit."
+    "and until they stop improving or reach a training limit."
 )
 
 

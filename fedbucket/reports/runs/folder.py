@@ -20,7 +20,7 @@ from fedbucket.client import consent
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.client.private_state import PrivateFolder, open_state
 from fedbucket.learners.built_in import task_file
-from fedbucket.learners.kind import ModelKind
+from fedbucket.learners.kind import Functions, ModelKind
 from fedbucket.learners.kinds import kind_of
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import ConsentRefused, SettingsError
@@ -71,6 +71,7 @@ class FederationFolder:
 
     Attributes:
         notices: warnings about settings in the file that were dropped because they conflict with an override.
+        functions: in a rehearsal, the task that stands in for the sites' own scripts.
     """
 
     path: Path
@@ -78,6 +79,7 @@ class FederationFolder:
     clients: dict[str, ClientSettings]
     local: LocalSettings
     notices: tuple[Notice, ...] = ()
+    functions: Functions | None = None
 
     @property
     def client_folder(self) -> Path:
@@ -92,7 +94,7 @@ class FederationFolder:
     @property
     def kind(self) -> ModelKind:
         """The kind of model. The first client's task decides it, because that task creates global model 0."""
-        return kind_of(self.settings, self.task_path(self.settings.roster[0]))
+        return kind_of(self.settings, self.functions or self.task_path(self.settings.roster[0]))
 
 
 @dataclass(frozen=True)

@@ -158,7 +158,7 @@ class Run:
             initial, final = run.weights(0), run.weights()
         """
         with wrap_user_errors():
-            return layout.load(model_file(self.place, self._federation, round))
+            return layout.load(self._read_model(round))
 
     def model(self, task: Source | None = None) -> Any:
         """Return the newest model: a `TableModel` if it is fitted from sums, otherwise the task's own model.
@@ -176,7 +176,10 @@ class Run:
         if source is None:
             source = self._find_recorded_task()
         with wrap_user_errors():
-            return load_model(model_file(self.place, self._federation), self.place, source)
+            return load_model(self._read_model(None), self.place, source)
+
+    def _read_model(self, round_: int | None) -> bytes:
+        return model_file(self.place, self._federation, round_)
 
     def _find_recorded_task(self) -> Path | Table:
         """Return the path of the run's task or, for a table model in a bucket, its schema."""

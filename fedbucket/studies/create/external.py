@@ -123,6 +123,8 @@ def draft_settings(name: str, request: ExternalRequest) -> FederationSettings:
 def _outline_study(name: str, request: ExternalRequest, public_keys: Mapping[str, str]) -> Outline:
     private = PRIVATE_WITHOUT_TEMPLATE._replace(classes=request.classes)
     if request.unit == "example" and request.epsilon is None:
+        if request.clip_norm is not None:
+            raise SettingsError("clip_norm", ["without an ε, nothing is clipped: leave it out"])
         method = choose_one_step(request.options, private)
         train = {**method.train, "micro_batch": _PLAIN_MICRO_BATCH}
     else:

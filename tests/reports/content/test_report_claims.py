@@ -53,7 +53,7 @@ def test_first_screen_says_baselines_have_no_noise() -> None:
 
 def test_baselines_are_not_claimed_to_have_converged() -> None:
     """The summary does not record whether a baseline was stopped early."""
-    assert "until convergence or a training limit" in first_screen(page(plain()).text)
+    assert "until they stop improving or reach a training limit" in first_screen(page(plain()).text)
 
 
 @pytest.mark.parametrize(("make_run", "has_note"), [(private, True), (plain, False)])

@@ -43,12 +43,12 @@ def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu"
     """Return the scores of `module` on all of `dataset`; raises TaskError."""
     if not task.has_own_metrics:
         return _score_tally(task, dataset, tally_split(task, module, dataset, device))
-    return _score_with_own_metrics(task, dataset, *predictions(task, module, dataset, device))
+    return score_predictions(task, dataset, *predictions(task, module, dataset, device))
 
 
 def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
     """Score another kind of model's predictions for `dataset`, given as `output`, with the task's own metrics()."""
-    return _score_with_own_metrics(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
+    return score_predictions(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
 
 
 @restores_loss
@@ -75,12 +75,12 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
         # With several outputs or targets, it is unknown which output predicts which target. The constant is then the
         # model's mean output.
         mean = map_tensors(_repeat_mean, _replace_scalars_with_nan(output))
-        scores = _score_with_own_metrics(task, dataset, mean, target)
+        scores = score_predictions(task, dataset, mean, target)
         return ConstantScores(**dict(scores), answer="mean")
     training_targets = _join_targets(task, trained)
     with task.blamed("a constant answer"):
         constant = _best_constant(task, output, target, training_targets)
-        scores = _score_with_own_metrics(task, dataset, constant.expand_as(output).contiguous(), target)
+        scores = score_predictions(task, dataset, constant.expand_as(output).contiguous(), target)
     has_classes = _predicts_classes(output, target) or _are_binary(training_targets)
     answer: Answer = "majority class" if has_classes else "mean"
     return ConstantScores(**dict(scores), answer=answer)
@@ -161,7 +161,9 @@ def _are_binary(targets: torch.Tensor) -> bool:
     return bool((targets <= 1).all())  # the ignored label is negative
 
 
-def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
+def score_predictions(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
+    """Score the joined outputs of all of `dataset` with the task's own metrics()."""
+
     def measure(mask: torch.Tensor | None) -> Metrics:
         if mask is None:
             return task.metrics(output, target)
@@ -195,6 +197,13 @@ def _find_examples(task: Task, dataset: Dataset[Any], rows: int) -> torch.Tensor
     return torch.arange(rows)
 
 
+def assign_jackknife_groups(examples: int) -> torch.Tensor:
+    """Return the number of each example's group."""
+    # The groups are random, because rows may be sorted. The seed is fixed, because models are compared group by group.
+    order = torch.randperm(examples, generator=torch.Generator().manual_seed(0))
+    return order % _JACKKNIFE_GROUPS
+
+
 def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], Metrics]) -> Scores:
     """Return the metrics of all rows, and the metrics with each jackknife group left out in turn.
 
@@ -202,11 +211,8 @@ def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], 
         examples: the index of each row's example. The rows of one example are dependent, and are left out together.
         measure: computes the metrics of the rows in a mask, or of all rows if it is given None.
     """
-    # The groups are random, because rows may be sorted. The seed is fixed, because models are compared group by group.
     example_count = int(examples.max()) + 1
-    order = torch.randperm(example_count, generator=torch.Generator().manual_seed(0))
-    example_groups = order % _JACKKNIFE_GROUPS
-    row_groups = example_groups[examples]
+    row_groups = assign_jackknife_groups(example_count)[examples]
     group_count = min(example_count, _JACKKNIFE_GROUPS)
     if example_count == 1:  # leaving out the only example would leave nothing to measure
         group_count = 0

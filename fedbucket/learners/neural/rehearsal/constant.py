@@ -1,0 +1,138 @@
+"""Find the best prediction that ignores the inputs, under any loss. A model must beat it to have learned anything.
+
+As in r², the constant is fitted to the examples on which it is then measured.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import Dataset
+
+from fedbucket.learners.neural.assessment.evaluation import run_batches
+from fedbucket.learners.neural.data.classes import IGNORED
+from fedbucket.learners.neural.data.collation import load_batches
+from fedbucket.learners.neural.data.structures import count_rows, list_tensors, map_tensors, to_device
+from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.rehearsal.measures import Constant, align_labels
+from fedbucket.learners.neural.rehearsal.risks import find_scores, with_scores
+from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.errors import TaskError
+
+_BATCH_SIZE = 1024
+_MIN_SHARE = 1e-9  # keeps the logarithm finite for a class that never occurs
+_MAX_STEPS = 300
+_PATIENCE = 12  # steps without progress, after which the constant has converged
+_MIN_PROGRESS = 1e-5  # relative to the loss
+_FIRST_STEP = 0.05  # relative to a value's size
+_GROWTH = 1.2
+_SHRINKAGE = 0.5
+
+
+@restores_loss
+def fit_constant(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu") -> Constant | None:
+    """Return the best constant prediction; None if there is none, as for outputs whose shapes vary."""
+    batch, output = next(run_batches(task, module, dataset, device))
+    output = to_device(output, "cpu")
+    with task.blamed("data()"):
+        targets = [part.targets for parts in load_batches(task, dataset, batch_size=_BATCH_SIZE) for part in parts]
+    aligned = align_labels(output, batch.targets)
+    if aligned is not None:
+        return _fit_class_shares(aligned[0], targets)
+
+    tensors = list_tensors(output)
+    if not all(tensor.is_floating_point() and tensor.shape[:1] == (count_rows(batch.targets),) for tensor in tensors):
+        return None
+    mean_loss = partial(_compute_mean_loss, task, output, targets)
+    start = min(_list_starts(output, targets), key=lambda values: mean_loss(values).item())
+    values = _minimise(mean_loss, start)
+    return None if values is None else lambda _, batch_targets: _repeat(values, output, batch_targets)
+
+
+def _fit_class_shares(scores: Tensor, targets: Sequence[Tensor]) -> Constant | None:
+    """Return the constant that predicts each class's share. `scores` are a batch's, with the classes on axis 1."""
+    classes = scores.shape[1]
+    labels = torch.cat([batch[batch != IGNORED].long() for batch in targets])
+    if not len(labels) or labels.min() < 0 or labels.max() >= classes:
+        return None
+    shares = torch.bincount(labels, minlength=classes) / len(labels)
+    are_probabilities = (scores >= 0).all() and torch.allclose(scores.sum(dim=1).float(), torch.ones(1), atol=1e-3)
+    values = shares if are_probabilities else shares.clamp(min=_MIN_SHARE).log()
+
+    def predict(output: Any, batch_targets: Any) -> Any:
+        constant = with_scores(output, torch.empty_like(find_scores(output)))
+        aligned = align_labels(constant, batch_targets)
+        assert aligned is not None, "all batches have the form of the first"
+        aligned[0].movedim(1, -1).copy_(values)  # a view of the constant's scores
+        return constant
+
+    return predict
+
+
+def _list_starts(output: Any, targets: Sequence[Any]) -> list[Tensor]:
+    """Return flat values to start from: the mean output and, if it has that size, the mean target on three scales."""
+    mean_output = torch.cat([tensor.double().mean(dim=0).ravel() for tensor in list_tensors(output)])
+    if not all(isinstance(batch, Tensor) and batch[0].numel() == len(mean_output) for batch in targets):
+        return [mean_output]
+    mean = torch.cat([batch.reshape(len(batch), -1) for batch in targets]).mean(dim=0, dtype=torch.float64)
+    return [mean, mean.logit(eps=_MIN_SHARE), mean.clamp(min=_MIN_SHARE).log(), mean_output]
+
+
+def _repeat(values: Tensor, output: Any, targets: Any) -> Any:
+    """Return the flat `values` in the form of `output`, once for each row of `targets`."""
+    parts = iter(torch.split(values, [tensor[0].numel() for tensor in list_tensors(output)]))
+
+    def fill(tensor: Tensor) -> Tensor:
+        row = next(parts).to(tensor.dtype).reshape(tensor.shape[1:])
+        return row.expand(count_rows(targets), *row.shape).contiguous()
+
+    return map_tensors(fill, output)
+
+
+def _compute_mean_loss(task: Task, output: Any, targets: Sequence[Any], values: Tensor) -> Tensor:
+    """Return the mean loss of a constant; infinity if the loss does not accept it."""
+    try:
+        sums = [task.loss(_repeat(values, output, batch), batch).sum() * count_rows(batch) for batch in targets]
+    except TaskError:
+        return torch.tensor(math.inf)
+    mean = torch.stack(sums).sum() / sum(map(count_rows, targets))
+    return mean if mean.isfinite() else torch.tensor(math.inf)
+
+
+@torch.enable_grad()
+def _minimise(mean_loss: Callable[[Tensor], Tensor], start: Tensor) -> Tensor | None:
+    """Return the values with the lowest loss; None if the loss has no minimum.
+
+    This is Rprop (Riedmiller and Braun, 1993), which needs no scale and no smooth loss. Unlike PyTorch's, it steps back
+    from values that the loss does not accept.
+    """
+    best_values = start
+    best_loss = math.inf
+    values = start
+    step_sizes = _FIRST_STEP * (start.abs() + _FIRST_STEP)
+    signs = torch.zeros_like(start)
+    stale_steps = 0
+    for _ in range(_MAX_STEPS):
+        trial = values.clone().requires_grad_()
+        loss = mean_loss(trial)
+        stale_steps += 1
+        if loss.item() + _MIN_PROGRESS * abs(loss.item()) < best_loss:
+            best_values = values
+            best_loss = loss.item()
+            stale_steps = 0
+        if stale_steps >= _PATIENCE:
+            return best_values if math.isfinite(best_loss) else None
+        if loss.requires_grad:
+            (gradient,) = torch.autograd.grad(loss, trial)
+            new_signs = gradient.nan_to_num().sign()
+            step_sizes = step_sizes * torch.where(new_signs * signs < 0, _SHRINKAGE, _GROWTH)
+            signs = new_signs
+        else:
+            values = best_values
+            step_sizes = step_sizes * _SHRINKAGE
+        values = values - step_sizes * signs
+    return None

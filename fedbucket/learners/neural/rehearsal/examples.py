@@ -1,0 +1,81 @@
+"""Turn the arguments of `fedbucket.simulate` into each site's examples, and into a task's functions."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from numbers import Integral
+from typing import Any
+
+import torch
+from torch.utils.data import ConcatDataset, Subset
+
+from fedbucket.learners.neural.script_model import make_builder, to_dataset
+from fedbucket.protocol.errors import RequestError
+from fedbucket.wording import join_first_few, make_id
+
+_EXPECTED_SITES = 'expected a dict with one data set per site, such as {"north": north, "south": south}'
+
+
+@dataclass(frozen=True)
+class SiteExamples:
+    """The data sets of a rehearsal. `training` and `held_out` are by site, and `test` may be None."""
+
+    training: Mapping[str, Any]
+    held_out: Mapping[str, Any]
+    test: Any
+
+    def read(self, source: str, split: str) -> Any:
+        """Serve as a task's data(). A site's source is its id."""
+        if split == "test":
+            return self.test
+        by_site = self.training if split == "train" else self.held_out
+        return by_site.get(source)
+
+    def list_functions(self, model: Any, **optional: Any) -> dict[str, Callable[..., Any]]:
+        """Return the functions of a task that trains a copy of `model` on these examples."""
+        given = {name: function for name, function in optional.items() if function is not None}
+        for name, function in given.items():
+            if not callable(function):
+                raise RequestError(name, f"expected a function, got {type(function).__name__}")
+        return {"model": make_builder(model), "data": self.read, **given}
+
+
+def arrange_examples(data: Any, test: Any, sites: int | None) -> SiteExamples:
+    """Return the data sets by site; raises RequestError or TaskError for an argument of another form."""
+    if isinstance(data, Mapping) and sites is not None:
+        raise RequestError("sites", "divides one data set, but `data` already has one per site: leave it out")
+    if sites is not None:
+        training = _divide(to_dataset(data, "data"), sites)
+    elif isinstance(data, Mapping) and data:
+        training = _read_by_site(data, "data")
+    else:
+        raise RequestError("data", f"{_EXPECTED_SITES}. To divide one data set at random, add sites=3")
+
+    if test is None:
+        return SiteExamples(training, held_out={}, test=None)
+    if not isinstance(test, Mapping):
+        return SiteExamples(training, held_out={}, test=to_dataset(test, "test"))
+    held_out = _read_by_site(test, "test")
+    if held_out.keys() != training.keys():
+        raise RequestError("test", f"expected one data set, or one for each of {join_first_few(list(training))}")
+    return SiteExamples(training, held_out, test=ConcatDataset(held_out.values()))
+
+
+def _read_by_site(datasets: Mapping[Any, Any], argument: str) -> dict[str, Any]:
+    by_site = {}
+    for name, dataset in datasets.items():
+        site = make_id(str(name))
+        if not site or site in by_site:
+            raise RequestError(
+                argument, f"expected names that differ in their Latin letters or digits: rename {name!r}"
+            )
+        by_site[site] = to_dataset(dataset, f"{argument}[{name!r}]")
+    return by_site
+
+
+def _divide(dataset: Any, sites: int) -> dict[str, Any]:
+    if not isinstance(sites, Integral) or not 2 <= sites <= len(dataset):
+        raise RequestError("sites", f"expected a number from 2 to {len(dataset)}, that of the examples, got {sites!r}")
+    order = torch.randperm(len(dataset), generator=torch.Generator().manual_seed(0))  # the same in every rehearsal
+    digits = len(str(sites))
+    parts = enumerate(order.tensor_split(int(sites)), start=1)
+    return {f"site-{number:0{digits}}": Subset(dataset, part.tolist()) for number, part in parts}

@@ -1,0 +1,39 @@
+"""Measure a global model on the examples that a site's script holds out."""
+
+from typing import Any
+
+from torch.utils.data import Dataset
+
+from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.rehearsal.constant import fit_constant
+from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_example
+from fedbucket.learners.neural.rehearsal.measures import compute_measures, total_batches, warn_of_event_count
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.neural.weights import load_into
+from fedbucket.learners.results.scores import CONSTANT_LOSS
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+
+
+def measure_held_out(task: Task, model: bytes, held_out: Dataset[Any], device: str) -> tuple[Metrics, list[Notice]]:
+    """Return the measures of the global model in the weight file `model`, and the warnings that follow from them."""
+    with keep_generators():
+        task = with_loss_per_example(task, held_out)
+        module = task.model(seed=0)  # a new module, which cannot carry these examples into training
+        load_into(module, model)
+        totals = total_batches(task, module, held_out, device)
+        constant = fit_constant(task, module, held_out, device)
+        constant_measures = (
+            compute_measures(total_batches(task, module, held_out, device, constant)) if constant else {}
+        )
+
+    measures = compute_measures(totals)
+    if "loss" in constant_measures:
+        measures[CONSTANT_LOSS] = constant_measures["loss"]
+    notices = warn_of_event_count(totals)
+    if "loss" not in measures:
+        notices.append(Notice("withheld", "The loss is not finite.", remedy="Look for NaN in the held-out examples."))
+    elif CONSTANT_LOSS in measures and measures["loss"] >= measures[CONSTANT_LOSS]:
+        sentence = "On these examples, the model's loss is no lower than that of a constant prediction."
+        notices.append(Notice("no-better-than-constant", sentence))
+    return measures, notices

@@ -1,0 +1,166 @@
+"""The measures that suit a script's model, whose author need not name any.
+
+Every model gets its mean loss. A classifier also gets its accuracy. A model of a yes-or-no outcome gets its AUC, and
+its predicted number of events divided by the observed one. All are exact, so no privacy guarantee covers them.
+"""
+
+import math
+from collections.abc import Callable, Sequence, Sized
+from dataclasses import dataclass
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import Dataset, Subset
+
+from fedbucket.learners.evaluation.table_metrics import auc
+from fedbucket.learners.neural.assessment.evaluation import run_batches
+from fedbucket.learners.neural.assessment.scoring import assign_jackknife_groups
+from fedbucket.learners.neural.data.classes import IGNORED, align_classes, predicts_next_token, tally_rows
+from fedbucket.learners.neural.data.collation import Batch
+from fedbucket.learners.neural.data.structures import count_rows, to_device
+from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.rehearsal.risks import find_risk_scale, rank_by_risk, select_risk_outputs
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.results.scores import RATIO, Scores
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+
+Constant = Callable[[Any, Any], Any]
+"""(output, targets) → an output of the same form that predicts the same for every row."""
+
+_CALIBRATED_RATIOS = (0.8, 1.25)
+_CLEAR_DIFFERENCE = 3  # standard deviations of a count of events
+
+
+@dataclass(frozen=True)
+class BatchTotals:
+    """What one batch adds to the measures.
+
+    Attributes:
+        loss: the sum of the loss over `terms`, which are rows or, for a model's own loss, labels.
+        labels: the numbers of correct labels and of all labels; None unless the outputs are class scores.
+        ranks, events: each row's order of risk, and its outcome; None unless the outcome is yes or no.
+        predicted: the sum of the risks; NaN if the outputs are on no known scale.
+    """
+
+    loss: float
+    terms: float
+    labels: Tensor | None
+    ranks: Tensor | None = None
+    events: Tensor | None = None
+    predicted: float = math.nan
+
+
+@restores_loss
+def total_batches(
+    task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu", constant: Constant | None = None
+) -> list[BatchTotals]:
+    """Run the model on all examples, and return each batch's totals. A `constant` replaces the model's outputs."""
+    totals = []
+    scale = None
+    for batch, device_output in run_batches(task, module, dataset, device):
+        output = to_device(device_output, "cpu")
+        if constant is not None:
+            output = constant(output, batch.targets)
+        labels = _count_labels(module, batch, output)
+        terms = count_rows(batch.targets) or batch.rows
+        if labels is not None and not task.has_own_loss:
+            terms = int(labels[1])
+        loss = _compute_loss(task, output, batch.targets, device, may_fail=constant is not None) * terms if terms else 0
+
+        risk_outputs = select_risk_outputs(output, batch.targets)
+        if risk_outputs is None:
+            totals.append(BatchTotals(loss, terms, labels))
+            continue
+        if not totals:
+            scale = find_risk_scale(task, output, batch.targets)
+        risk_outputs = risk_outputs.double()
+        predicted = float(scale.to_risk(risk_outputs).sum()) if scale else math.nan
+        totals.append(
+            BatchTotals(loss, terms, labels, rank_by_risk(risk_outputs), batch.targets.ravel() == 1, predicted)
+        )
+    return totals
+
+
+def _compute_loss(task: Task, output: Any, targets: Any, device: str, *, may_fail: bool) -> float:
+    try:
+        with torch.no_grad():
+            return task.loss(to_device(output, device), to_device(targets, device)).item()
+    except TaskError:
+        if may_fail:
+            return math.nan
+        raise
+
+
+def align_labels(output: Any, targets: Any, predicts_next: bool = False) -> tuple[Tensor, Tensor] | None:
+    """Return `align_classes`, unless the targets are numbers that only happen to have a classifier's shape."""
+    if not isinstance(targets, Tensor) or targets.is_floating_point():
+        return None
+    aligned = align_classes(output, targets, predicts_next)
+    if aligned is None:
+        return None
+    scores, labels = aligned
+    is_class = (labels >= 0) & (labels < scores.shape[1])
+    return aligned if (is_class | (labels == IGNORED)).all() else None
+
+
+def _count_labels(module: Module, batch: Batch, output: Any) -> Tensor | None:
+    aligned = align_labels(output, batch.targets, predicts_next_token(module, batch.inputs))
+    return None if aligned is None else tally_rows(*aligned).sum(dim=0)
+
+
+def compute_measures(totals: Sequence[BatchTotals]) -> Metrics:
+    """Return the measures of some batches. One that is undefined or not finite is left out."""
+    measures = _measure_risks(totals)
+    labels = [batch.labels for batch in totals if batch.labels is not None]
+    if len(labels) == len(totals):
+        correct, counted = torch.stack(labels).sum(dim=0)
+        measures["accuracy"] = float(correct / counted)
+    terms = sum(batch.terms for batch in totals)
+    if terms:
+        measures["loss"] = sum(batch.loss for batch in totals) / terms
+    return {name: value for name, value in measures.items() if math.isfinite(value)}
+
+
+def _measure_risks(totals: Sequence[BatchTotals]) -> Metrics:
+    ranks_by_batch = [batch.ranks for batch in totals if batch.ranks is not None]
+    if len(ranks_by_batch) < len(totals):
+        return {}
+    ranks = torch.cat(ranks_by_batch)
+    events = torch.cat([batch.events for batch in totals if batch.events is not None])
+    area = auc(ranks.numpy(), events.numpy())
+    if area is None or ranks.isnan().any():
+        return {}
+    return {"auc": area, RATIO: sum(batch.predicted for batch in totals) / int(events.sum())}
+
+
+def score_measures(task: Task, module: Module, dataset: Dataset[Any], constant: Constant | None = None) -> Scores:
+    """Return the measures of all examples, and those without each group of the jackknife."""
+    examples = len(cast(Sized, dataset))
+    groups = assign_jackknife_groups(examples)
+    totals_by_group = []
+    for group in groups.unique():
+        members = Subset(dataset, torch.where(groups == group)[0].tolist())
+        totals_by_group.append(total_batches(task, module, members, constant=constant))
+
+    def measure_without(left_out: list[BatchTotals] | None) -> Metrics:
+        return compute_measures([batch for totals in totals_by_group if totals is not left_out for batch in totals])
+
+    replicates = tuple(map(measure_without, totals_by_group)) if examples > 1 else ()
+    return Scores(rows=examples, metrics=measure_without(None), partial=replicates)
+
+
+def warn_of_event_count(totals: Sequence[BatchTotals]) -> list[Notice]:
+    """Return a warning if a risk model predicts clearly too many or too few events."""
+    predicted = sum(batch.predicted for batch in totals)
+    observed = sum(int(batch.events.sum()) for batch in totals if batch.events is not None)
+    low, high = _CALIBRATED_RATIOS
+    if not math.isfinite(predicted) or low * observed <= predicted <= high * observed:
+        return []
+    if abs(predicted - observed) <= _CLEAR_DIFFERENCE * math.sqrt(max(predicted, observed, 1)):
+        return []
+    sentence = f"The model predicts {predicted:,.0f} events where {observed:,} occurred."
+    return [Notice("miscalibrated", sentence, remedy="Recalibrate it before you use its outputs as risks.")]

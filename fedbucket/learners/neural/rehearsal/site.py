@@ -1,0 +1,147 @@
+"""The kind and the sites of a script's study whose model and examples are all in this process."""
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Self
+
+from torch.nn import Module
+from torch.utils.data import ConcatDataset, Dataset
+
+from fedbucket.client.preflight import PreflightResult
+from fedbucket.learners.kind import Functions
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.neural.assessment.evaluation import predictions
+from fedbucket.learners.neural.assessment.scoring import score, score_predictions
+from fedbucket.learners.neural.kind import NeuralKind
+from fedbucket.learners.neural.rehearsal.constant import fit_constant
+from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_example
+from fedbucket.learners.neural.rehearsal.measures import (
+    compute_measures,
+    score_measures,
+    total_batches,
+    warn_of_event_count,
+)
+from fedbucket.learners.neural.rehearsal.rivals import train_rival
+from fedbucket.learners.neural.site import NeuralSite
+from fedbucket.learners.neural.task import Task, task_of
+from fedbucket.learners.results.scores import ConstantScores, Scores
+from fedbucket.learners.site import SiteAccess
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import FederationSettings, TrainSettings
+from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
+from fedbucket.wording import capitalize_first
+
+_MIN_RIVAL_SECONDS = 60
+
+
+class RehearsalKind(NeuralKind):
+    """Trains a study with `trainer = "external"` from a task's functions, as `round.train` would at each site."""
+
+    can_personalize = False
+    init_file = INITIAL_WEIGHTS
+
+    def __init__(self, settings: FederationSettings, task: Functions) -> None:
+        super().__init__(settings, task)
+        self._script_task = replace(task_of(task, version=""), path=Path("simulate()"))
+
+    @cached_property
+    def batch_task(self) -> Task:
+        """The task for all work on batches of several examples."""
+        examples = self._script_task.data(self.settings.roster[0], "train")
+        assert examples is not None, "every site of a rehearsal has examples"
+        return with_loss_per_example(self._script_task, examples)
+
+    def load_task(self) -> Task:
+        return self._script_task if self.settings.uses_dp else self.batch_task
+
+    def initial_model(self, init: Path | None = None) -> bytes:
+        return kind_of(self.settings).initial_model(init)  # as the coordinator of the real study builds it
+
+    def open_site(self, access: SiteAccess) -> "RehearsalSite":
+        return RehearsalSite(self, access)
+
+    def set_threads(self, threads: int) -> None:
+        """Keep the user's threads, because the sites train one after another."""
+
+
+class RehearsalSite(NeuralSite):
+    """A site that scores models by `measures`, and trains `rivals` as its baselines."""
+
+    def __init__(self, kind: RehearsalKind, access: SiteAccess) -> None:
+        super().__init__(kind, access)
+        self._batch_task = kind.batch_task
+        self._notices: list[Notice] = []
+
+    def check(self) -> PreflightResult:
+        result = super().check()
+        self._notices += [Notice("data-doubt", capitalize_first(note)) for note in result.notes]
+        return result
+
+    def list_run_notices(self, model: Module, test: str | None) -> list[Notice]:
+        if test is None:
+            return self._notices
+        return [*self._notices, *warn_of_event_count(total_batches(self._batch_task, model, self._test_set(test)))]
+
+    def check_test_set(self, test: str) -> None:
+        totals = total_batches(self._batch_task, self._kind.open_module(), self._test_set(test))
+        if "loss" not in compute_measures(totals):
+            raise TaskError("the initial model's loss is not finite: look for NaN in these examples")
+
+    def measure(self, model: Module, test: str) -> Metrics:
+        measures = compute_measures(total_batches(self._batch_task, model, self._test_set(test)))
+        measures.setdefault("loss", math.nan)  # marks a model that has diverged
+        if self._task.has_own_metrics:
+            measures |= super().measure(model, test)
+        return measures
+
+    def score(self, model: Module, test: str | None = None) -> Scores | None:
+        rows = self._evaluation_rows(test)
+        if rows is None:
+            return None
+        scores = score_measures(self._batch_task, model, rows)
+        if self._task.has_own_metrics:
+            return _join(scores, score(self._task, model, rows))
+        return scores
+
+    def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
+        rows = self._evaluation_rows(test)
+        if rows is None:
+            return None
+        module = self._kind.open_module()
+        constant = fit_constant(self._batch_task, module, rows)
+        if constant is None:
+            return None
+        scores = score_measures(self._batch_task, module, rows, constant)
+        if self._task.has_own_metrics:
+            output, targets = predictions(self._task, module, rows, "cpu")
+            with suppress(TaskError):  # a metric may be undefined for a constant
+                scores = _join(scores, score_predictions(self._task, rows, constant(output, targets), targets))
+        return ConstantScores(**dict(scores), answer="constant")
+
+    def fit_baseline(
+        self, others: Sequence[Self] = (), seconds: float = math.inf, train: TrainSettings | None = None
+    ) -> Module:
+        rows: Dataset[Any] = ConcatDataset([site._training_rows() for site in (self, *others)])
+        seconds = max(seconds, _MIN_RIVAL_SECONDS)
+        module, ran_out_of_time = train_rival(self._batch_task, rows, seconds, self.access.clock)
+        if ran_out_of_time:
+            rival = "The pooled model" if others else "A local-only model"
+            self._notices.append(Notice("not-converged", f"{rival} ran out of time, so it could be better."))
+        return module
+
+
+def _join(scores: Scores, own_scores: Scores) -> Scores:
+    """Add the user's own metrics to the measures. They get intervals only if their jackknife groups match."""
+    replicates = [
+        {name: value for name, value in replicate.items() if name not in own_scores.metrics}
+        for replicate in scores.partial
+    ]
+    if own_scores.rows == scores.rows and own_scores.partial:
+        replicates = [replicate | own for replicate, own in zip(replicates, own_scores.partial, strict=True)]
+    return Scores(rows=scores.rows, metrics=scores.metrics | own_scores.metrics, partial=tuple(replicates))

@@ -1,0 +1,92 @@
+"""`fedbucket.simulate`: rehearse a private study of a PyTorch model in one call."""
+
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from fedbucket.deployment.connect.pytorch import arrange_rehearsal, keeping_generators
+from fedbucket.extras import require_extra, wrap_user_errors
+from fedbucket.files import private_scratch
+from fedbucket.protocol.notices import Notice
+from fedbucket.reports.runs.rehearsed import RehearsedRun
+from fedbucket.reports.runs.run import Run, require_learning
+from fedbucket.studies.create.external import ExternalRequest
+from fedbucket.studies.create.methods import FULL_BATCH_ROUNDS
+from fedbucket.studies.create.protection import DEFAULT_EPSILON
+from fedbucket.ui.notebook.script_study import write_script_study
+from fedbucket.ui.notebook.study import warn_of
+
+_NAME = "rehearsal"
+_NO_TEST_SET = Notice("data-remark", "To measure the model and to compare it, pass examples of no site as `test=`.")
+
+
+def simulate(
+    model: Any,
+    data: Any,
+    loss: Callable[[Any, Any], Any] | None = None,
+    *,
+    test: Any = None,
+    epsilon: float | None = DEFAULT_EPSILON,
+    sites: int | None = None,
+    rounds: int = FULL_BATCH_ROUNDS,
+    learning_rate: float | None = None,
+    clip_norm: float | None = None,
+    collate: Callable[[list[Any]], Any] | None = None,
+    metrics: Callable[[Any, Any], Mapping[str, float]] | None = None,
+    baselines: bool = True,
+    quiet: bool = False,
+    out: str | Path | None = None,
+) -> Run:
+    """Train a PyTorch model at several sites on this machine, and compare it with local-only and pooled training.
+
+    The run has the settings of `new_from_model`, and real noise and secure aggregation. No real budget is charged.
+
+    Args:
+        model: a module, which stays unchanged, or a function that builds one.
+        data: a dict with each site's data set, in any form that `Round.train` takes; or one data set, with `sites`.
+        loss: loss(output, target); None for cross entropy.
+        test: the examples on which the models are compared: one data set, or a dict with each site's own.
+        epsilon: ε per example, at δ = 1e-5. None trains without noise and clipping, for comparison.
+        sites: the number of sites among which to divide one data set at random.
+        rounds, learning_rate, clip_norm: as in `new_from_model`.
+        collate: makes a batch from a list of examples.
+        metrics: metrics(output, target), which returns further measures of the test set by name.
+        baselines: False skips the local-only and pooled models.
+        quiet: print only warnings.
+        out: a folder that keeps the run and its report, and replaces an earlier rehearsal there.
+
+    Example:
+        trained = fedbucket.simulate(model, {"north": north, "south": south, "west": west}, loss, test=test).model()
+    """
+    with wrap_user_errors("local"):
+        require_extra("local")
+        from fedbucket.local.rehearsal import keep_rehearsal, rehearse, require_replaceable
+
+    with wrap_user_errors(), private_scratch() as scratch, keeping_generators():
+        if out is not None:
+            require_replaceable(Path(out))
+        sizes, functions = arrange_rehearsal(model, data, test, sites, loss=loss, collate=collate, metrics=metrics)
+        request = ExternalRequest(b"", sizes, epsilon, rounds=rounds, clip_norm=clip_norm, learning_rate=learning_rate)
+        _, notices = write_script_study(scratch / _NAME, request, model, loss)
+        warn_of(notices)
+        if test is None:
+            notices.append(_NO_TEST_SET)
+        folder = scratch / "run"
+        options = {"has_test": test is not None, "baselines": baselines, "keeps_buckets": out is not None}
+        rehearse(
+            scratch / _NAME / "federation.toml", folder, functions, notices, None if quiet else sys.stderr, **options
+        )
+        if out is not None:
+            keep_rehearsal(folder, Path(out))
+        run = RehearsedRun(Path(out or folder).resolve(), functions["model"], is_kept=out is not None)
+    _announce(run, notices, quiet)
+    return run
+
+
+def _announce(run: RehearsedRun, earlier_notices: list[Notice], quiet: bool) -> None:
+    require_learning(run)
+    if not quiet:
+        print("\n".join(run.describe()), file=sys.stderr)
+    new_notices = [notice for notice in run.result.notices if notice not in earlier_notices]
+    warn_of(notice for notice in new_notices if notice.code != "data-doubt")  # the sites' checks have logged those

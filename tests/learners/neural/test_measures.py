@@ -1,0 +1,134 @@
+"""The measures of a script's model agree with scikit-learn and with closed forms, whatever the form of the loss."""
+
+import numpy as np
+import pytest
+import torch
+from sklearn.metrics import log_loss, roc_auc_score
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+from fedbucket.learners.neural.rehearsal.held_out import measure_held_out
+from fedbucket.learners.neural.rehearsal.rivals import train_rival
+from fedbucket.learners.neural.task import task_of
+from fedbucket.protocol.weights import layout
+
+RANDOM = np.random.default_rng(0)
+RISKS = torch.tensor(RANDOM.beta(1, 6, (1100, 1)), dtype=torch.float32)  # more than one batch
+EVENTS = (torch.tensor(RANDOM.random((1100, 1))) < RISKS).float()
+LABELS = EVENTS[:, 0].long()
+BOTH = torch.cat([1 - RISKS, RISKS], dim=1)
+AMOUNTS = torch.tensor(RANDOM.lognormal(8, 1, (1100, 1)), dtype=torch.float32)
+
+
+class Echo(nn.Module):
+    """Returns its input, so that a test chooses the outputs."""
+
+    def __init__(self):
+        super().__init__()
+        self.unused = nn.Parameter(torch.zeros(1))
+
+    def forward(self, outputs):
+        return outputs
+
+
+def measure(outputs, targets, loss):
+    task = task_of({"model": Echo, "data": print, "loss": loss}, version="")
+    weights = layout.dump({"unused": np.zeros(1, np.float32)}, {})
+    measures, notices = measure_held_out(task, weights, TensorDataset(outputs, targets), "cpu")
+    return measures, [notice.code for notice in notices]
+
+
+@pytest.mark.parametrize(
+    ("outputs", "targets", "loss"),
+    [
+        (RISKS.logit(), EVENTS, nn.BCEWithLogitsLoss()),
+        (RISKS.logit(), EVENTS, nn.BCEWithLogitsLoss(reduction="sum")),
+        (RISKS.logit(), LABELS, lambda out, y: functional.binary_cross_entropy_with_logits(out[:, 0], y.float())),
+        (RISKS, EVENTS, nn.BCELoss()),
+        (BOTH.log() + 3, LABELS, nn.CrossEntropyLoss()),
+        (BOTH.log(), LABELS, functional.nll_loss),
+        (BOTH, LABELS, lambda out, y: functional.nll_loss(out.log(), y)),
+    ],
+)
+def test_a_risk_has_the_same_measures_on_every_scale(outputs, targets, loss):
+    measures, codes = measure(outputs, targets, loss)
+    measures.pop("accuracy", None)
+    expected = {
+        "auc": roc_auc_score(LABELS, RISKS),
+        "predicted_over_observed": float(RISKS.sum() / EVENTS.sum()),
+        "loss": log_loss(LABELS, RISKS),
+        "loss_of_constant": log_loss(LABELS, EVENTS.mean().expand(1100)),
+    }
+    assert measures == pytest.approx(expected, rel=1e-4)
+    assert codes == []
+
+
+def test_logits_between_0_and_1_are_not_taken_for_risks():
+    measures, codes = measure(RISKS, EVENTS, nn.BCEWithLogitsLoss())
+    assert measures["predicted_over_observed"] == pytest.approx(float(RISKS.sigmoid().sum() / EVENTS.sum()))
+    assert codes == ["miscalibrated", "no-better-than-constant"]
+
+
+def test_a_hinge_loss_gives_no_count_of_events():
+    measures, _ = measure(RISKS.logit(), EVENTS, lambda out, y: (1 - (2 * y - 1) * out).relu().mean())
+    assert set(measures) == {"auc", "loss", "loss_of_constant"}
+
+
+def test_rows_of_one_class_have_no_auc():
+    assert "auc" not in measure(RISKS.logit(), 0 * EVENTS, nn.BCEWithLogitsLoss())[0]
+
+
+def test_targets_of_another_shape_are_not_broadcast():
+    measures, _ = measure(AMOUNTS + 100, AMOUNTS[:, 0], nn.MSELoss())
+    assert measures == pytest.approx({"loss": 1e4, "loss_of_constant": AMOUNTS.var(correction=0).item()}, rel=1e-3)
+
+
+def test_the_constant_suits_the_loss():
+    measures, _ = measure(AMOUNTS, AMOUNTS, nn.L1Loss())
+    assert measures["loss_of_constant"] == pytest.approx((AMOUNTS - AMOUNTS.median()).abs().mean().item(), rel=1e-3)
+
+
+def test_a_mean_and_a_variance_are_not_taken_for_classes():
+    targets = AMOUNTS[:, 0].log()
+    measures, _ = measure(BOTH, targets, lambda out, y: functional.gaussian_nll_loss(out[:, 0], y, out[:, 1].exp()))
+    assert set(measures) == {"loss", "loss_of_constant"}
+    assert measures["loss_of_constant"] == pytest.approx((1 + targets.var().log().item()) / 2, rel=0.01)
+
+
+def test_a_loss_without_a_minimum_has_no_constant():
+    assert set(measure(AMOUNTS, AMOUNTS, lambda out, _: out.mean())[0]) == {"loss"}
+
+
+def test_ignored_labels_do_not_count():
+    scores = torch.eye(3).repeat(2, 1)
+    labels = torch.tensor([0, 1, 2, 1, -100, -100])
+    measures, _ = measure(scores, labels, functional.cross_entropy)
+    assert measures["accuracy"] == 0.75
+    assert measures["loss"] == pytest.approx(functional.cross_entropy(scores, labels).item())
+
+
+def fit_rival(build, inputs, targets, clock=lambda: 0.0):
+    task = task_of({"model": build, "data": print, "loss": nn.MSELoss()}, version="")
+    return train_rival(task, TensorDataset(inputs, targets), 60, clock)
+
+
+@pytest.mark.lengthy
+def test_a_rival_reaches_large_targets():
+    module, ran_out_of_time = fit_rival(lambda: nn.Linear(1, 1), RISKS.logit() + 2, AMOUNTS)
+    assert module.bias.item() == pytest.approx(AMOUNTS.mean().item(), rel=0.1)
+    assert not ran_out_of_time
+
+
+@pytest.mark.lengthy
+def test_a_rival_does_not_learn_noise():
+    rows = torch.randn(1200, 31, generator=torch.Generator().manual_seed(0))
+    module, _ = fit_rival(
+        lambda: nn.Sequential(nn.Linear(30, 64), nn.ReLU(), nn.Linear(64, 1)), rows[:200, 1:], rows[:200, :1]
+    )
+    assert functional.mse_loss(module(rows[200:, 1:]), rows[200:, :1]) < 1.2  # 1.8 after fitting the noise
+
+
+def test_a_rival_reports_its_time_limit():
+    _, ran_out_of_time = fit_rival(lambda: nn.Linear(1, 1), RISKS, RISKS, clock=iter(range(0, 10**6, 100)).__next__)
+    assert ran_out_of_time

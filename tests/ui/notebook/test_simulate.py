@@ -1,0 +1,175 @@
+"""`fedbucket.simulate` rehearses the study of `new_from_model`, and leaves nothing behind."""
+
+import copy
+from pathlib import Path
+
+import pytest
+import torch
+from sklearn.metrics import roc_auc_score
+from torch import nn
+
+import fedbucket
+from fedbucket.local import rehearsal
+from fedbucket.protocol.settings import read_federation
+from tests.support.federations.connected import run_successfully
+
+pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")  # short studies fit poorly
+
+SIZES = {"north": 120, "south": 80, "west": 60}
+LOSS = nn.BCEWithLogitsLoss()
+
+
+def draw(rows):
+    generator = torch.Generator().manual_seed(rows)
+    inputs = torch.randn(rows, 2, generator=generator)
+    return inputs, torch.bernoulli((2 * inputs[:, :1] - 1).sigmoid(), generator=generator)
+
+
+SITES = {site: draw(rows) for site, rows in SIZES.items()}
+TEST = draw(300)
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    torch.manual_seed(0)
+
+
+def simulate(model=None, data=SITES, loss=LOSS, **options):
+    defaults = {"test": TEST, "rounds": 2, "baselines": False, "quiet": True}
+    return fedbucket.simulate(model or nn.Linear(2, 1), data, loss, **defaults | options)
+
+
+@pytest.mark.lengthy
+def test_a_risk_is_compared_with_each_site_and_with_pooling(capsys):
+    run = simulate(rounds=30, baselines=True, quiet=False, metrics=lambda output, _: {"spread": output.std()})
+    inputs, events = TEST
+    logits = run.model()(inputs).detach()
+    expected = {
+        "auc": roc_auc_score(events, logits),
+        "predicted_over_observed": (logits.sigmoid().sum() / events.sum()).item(),
+        "loss": LOSS(logits, events).item(),
+        "spread": logits.std().item(),
+    }
+    assert run.summary["metrics"]["federated"] == pytest.approx(expected, rel=1e-5)
+    assert run.summary["metrics"]["pooled"]["auc"] > 0.8
+    assert "predicted_over_observed" not in run.summary["gains"]["pooled"]
+    assert [account.epsilon_spent for account in run.ledger] == pytest.approx([4, 4, 4], abs=0.01)
+    printed = capsys.readouterr().err
+    assert "west alone" in printed
+    assert printed.count("δ = 1e-5") == 1
+    assert '<img alt="Performance by round"' in run._repr_html_()
+
+
+def test_nothing_changes_or_stays_on_disk(capsys):
+    model = nn.Linear(2, 1)
+    before = copy.deepcopy(model.state_dict())
+    generator_state = torch.get_rng_state()
+    first, second = simulate(model), simulate(model)
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+    assert not torch.equal(first.model().weight, second.model().weight)  # each has its own noise
+    assert torch.equal(torch.get_rng_state(), generator_state)
+    assert not Path(first.place).parent.exists()
+    assert not [path for path in Path().rglob("*") if path.is_file()]
+    assert capsys.readouterr().err == ""
+    assert first.export("model.safetensors").stat().st_size > 0
+    assert "AUC" in first.export("report.html").read_text(encoding="utf-8")
+    with pytest.raises(fedbucket.FedbucketError, match="`out`"):
+        first.weights(1)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    "options", [{"rounds": 20}, {"rounds": 3, "clip_norm": 0.5, "learning_rate": 0.1, "epsilon": 2}]
+)
+def test_the_real_study_has_the_same_settings(options):
+    rehearsed = simulate(**options).summary["settings"]
+    file = fedbucket.new_from_model("rehearsal", nn.Linear(2, 1), SIZES, loss=LOSS, **options)
+    real = read_federation(file).model_dump(mode="json")
+    for entry in (*rehearsed["client"], *real["client"]):
+        assert entry.pop("key")
+    assert rehearsed == real
+    assert real["strategy"]["learning_rate"] == options.get("learning_rate", 0.015)
+
+
+@pytest.mark.lengthy
+def test_out_is_replaced_only_by_a_finished_rehearsal():
+    simulate(out="kept")
+    Path("kept/notes.txt").write_text("mine")
+    simulate(out="kept", rounds=3)
+    with pytest.raises(fedbucket.FedbucketError):
+        simulate(nn.Linear(5, 1), out="kept")
+    assert "3 rounds, 0 bad" in run_successfully("verify", "kept")
+    assert Path("kept/notes.txt").exists()
+    with pytest.raises(fedbucket.FedbucketError, match="other files"):
+        simulate(out=".")
+
+
+@pytest.mark.lengthy
+def test_without_privacy_a_large_target_is_reached_too():
+    inputs, _ = TEST
+    run = simulate(
+        data=(inputs, 120 + 10 * inputs[:, 0]), loss=nn.MSELoss(), sites=2, test=None, epsilon=None, rounds=100
+    )
+    assert run.model().bias.item() == pytest.approx(120, abs=3)
+    assert run.model().weight[0, 0].item() == pytest.approx(10, abs=1)
+    assert [entry["examples"] for entry in run.summary["settings"]["client"]] == [150, 150]
+    assert "differential privacy is off" in run.result.privacy.lower()
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("clip_norm", [None, 1.0])
+def test_old_rounds_leave_memory_and_a_poor_fit_is_still_reported(monkeypatch, clip_norm):
+    stored = []
+
+    def count_and_write(folder, run, *arguments, **options):
+        stored.extend(info.key for info in run.parent.list("rehearsal/") if info.key.endswith(".safetensors"))
+        return write_results(folder, run, *arguments, **options)
+
+    write_results = rehearsal.write_results
+    monkeypatch.setattr(rehearsal, "write_results", count_and_write)
+    monkeypatch.setattr(rehearsal, "_MEMORY_FOR_UPDATES", 1)
+    rows = (TEST[0], TEST[1] + 50_000)
+    with pytest.warns(fedbucket.StudyWarning) as warned:
+        simulate(data=rows, sites=3, loss=nn.MSELoss(), test=rows, rounds=24, clip_norm=clip_norm)
+    assert {"not-converged", "no-better-than-constant"} <= {warning.message.args[0].code for warning in warned}
+    assert len(stored) <= 12
+
+
+def test_large_inputs_are_named_in_the_result():
+    run = simulate(data={"north": (TEST[0] + 60, TEST[1])}, rounds=20, test=None)
+    assert "Centre and scale" in repr(run.result)
+
+
+@pytest.mark.lengthy
+def test_an_example_may_be_a_patient_with_many_rows():
+    def collate(patients):
+        return torch.cat([inputs for inputs, _ in patients]), torch.cat([events for _, events in patients])
+
+    patients = {"St. Mary": [draw(rows) for rows in range(2, 22)], "Zürich": [draw(rows) for rows in range(5, 15)]}
+    run = simulate(data=patients, test=patients, collate=collate, quiet=False)
+    inputs, events = collate(patients["Zürich"])
+    zurich = run.summary["by_client"]["zurich"]
+    assert zurich["rows"] == 10
+    assert zurich["metrics"]["federated"]["loss"] == pytest.approx(LOSS(run.model()(inputs), events).item())
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ({"data": TEST}, "sites=3"),
+        ({"sites": 3}, "leave it out"),
+        ({"data": TEST, "sites": 301}, "from 2 to 300"),
+        ({"data": {"a": TEST, "A": TEST}}, "rename 'A'"),
+        ({"data": {"a": []}}, r"data\['a'\]: the data set has no examples"),
+        ({"test": {"north": TEST}}, "one for each"),
+        ({"test": (TEST[0] * torch.nan, TEST[1])}, "^test: .*NaN"),
+        ({"metrics": {"auc": 1}}, "expected a function"),
+        ({"loss": None}, "BCEWithLogitsLoss"),
+        ({"rounds": 0}, "rounds"),
+        ({"epsilon": None, "clip_norm": 1}, "nothing is clipped"),
+    ],
+)
+def test_bad_arguments_get_advice(options, advice):
+    with pytest.raises(fedbucket.FedbucketError, match=advice):
+        simulate(**options)
