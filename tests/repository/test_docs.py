@@ -60,7 +60,7 @@ NOT_RUN = re.compile(
 )
 # These take minutes, so only `make test-all` runs them.
 SLOW = ("make breast-cancer", "make loans", "make cnn", "python -m examples")
-PYTHON_PAGES = ("README.md", "csv-to-predictions.md")  # the pages whose Python blocks are run too
+PYTHON_PAGES = ("csv-to-predictions.md",)  # their Python blocks are run too; test_readme.py runs the README's
 
 # The record classes that these modules define, by name. Classes that they only import are left out.
 RECORDS: Mapping[str, type[Document]] = {
@@ -202,7 +202,8 @@ def test_commands_in_sample_output_exist() -> None:
         while isinstance(command, click.Group):
             command = command.get_command(click.Context(command), words.pop(0))
         assert command is not None, line
-        options = set(re.findall(r"--[\w-]+", command.get_help(click.Context(command))))
+        parameters = command.get_params(click.Context(command))
+        options = {flag for parameter in parameters for flag in (*parameter.opts, *parameter.secondary_opts)}
         assert {word for word in words if word.startswith("--")} <= options, line
 
 
