@@ -16,9 +16,19 @@ from fedbucket.aliases import get_released_attribute, install_aliases
 
 if TYPE_CHECKING:
     from fedbucket.deployment.connect.connection import Connection
+    from fedbucket.deployment.connect.round import Round
+    from fedbucket.deployment.connect.weights import GlobalModel
     from fedbucket.learners.prediction.table_model import TableModel
     from fedbucket.learners.results.rows import Rows
-    from fedbucket.protocol.errors import FedbucketError, RoundClosed
+    from fedbucket.protocol.errors import (
+        FedbucketError,
+        InvalidTensorFile,
+        NotFound,
+        RoundClosed,
+        RunStopped,
+        SettingsError,
+        TaskError,
+    )
     from fedbucket.protocol.records import Receipt
     from fedbucket.reports.content.facts import ReportedRound
     from fedbucket.reports.content.measurements import Account, Measurement
@@ -39,17 +49,25 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Account",
+    "Connection",
     "FedbucketError",
+    "GlobalModel",
+    "InvalidTensorFile",
     "Measurement",
+    "NotFound",
     "Receipt",
     "ReportedRound",
     "Result",
+    "Round",
     "RoundClosed",
     "Rows",
     "Run",
+    "RunStopped",
+    "SettingsError",
     "Study",
     "StudyWarning",
     "TableModel",
+    "TaskError",
     "connect",
     "load",
     "new",
@@ -79,6 +97,14 @@ _LAZY = {
     "RoundClosed": "fedbucket.protocol.errors:RoundClosed",
     "Run": "fedbucket.reports.runs.run:Run",
     "TableModel": "fedbucket.learners.prediction.table_model:TableModel",
+    "Connection": "fedbucket.deployment.connect.connection:Connection",
+    "Round": "fedbucket.deployment.connect.round:Round",
+    "GlobalModel": "fedbucket.deployment.connect.weights:GlobalModel",
+    "TaskError": "fedbucket.protocol.errors:TaskError",
+    "RunStopped": "fedbucket.protocol.errors:RunStopped",
+    "SettingsError": "fedbucket.protocol.errors:SettingsError",
+    "InvalidTensorFile": "fedbucket.protocol.errors:InvalidTensorFile",
+    "NotFound": "fedbucket.protocol.errors:NotFound",
 }
 
 install_aliases()  # keeps the import paths of earlier releases working
@@ -172,9 +198,12 @@ def run(
 def connect(client: str | Path = "client.toml", study: str | None = None, *, quiet: bool = False) -> "Connection":
     """Take part in a study with `trainer = "external"` from your own training loop.
 
+    Use the connection in a `with` block. Under secure aggregation, the end of the block waits until the site has helped
+    to unmask the sum that includes its last update. Warnings go to the logger `fedbucket`.
+
     Args:
         client: the organisation's client.toml.
-        study: the study's name, if the client has agreed to several that have not ended.
+        study: the study's name. By default, it is the site's only unfinished study, or else the one that ended last.
         quiet: print only warnings, and no progress, on standard error.
 
     Raises:
@@ -200,6 +229,8 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
 
 def open(run: str | Path, federation: str | None = None) -> "Run":  # noqa: A001 - always called as fedbucket.open
     """Open the records of a finished or unfinished run.
+
+    If a bucket is opened with only a site's permissions, the run's `rounds` is empty.
 
     Args:
         run: its folder, its name under runs/, a client.toml, or the URL of a parent bucket (gs://, az://, s3://,

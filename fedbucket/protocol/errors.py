@@ -70,6 +70,9 @@ class SettingsError(FedbucketError):
 
     Attributes:
         problems: one line per problem: the field, what was expected and what was found.
+
+    Example:
+        fedbucket.run("study", changes={"rounds": 0})  # raises it
     """
 
     def __init__(self, source: str, problems: Sequence[str]) -> None:
@@ -106,7 +109,11 @@ class InvalidEvent(FedbucketError):
 
 
 class InvalidTensorFile(FedbucketError):
-    """Not a valid safetensors file."""
+    """Not a valid safetensors file.
+
+    Example:
+        fedbucket.load("notes.txt")  # raises it
+    """
 
 
 class UpdateRejected(FedbucketError):
@@ -132,7 +139,11 @@ class TableChanged(ConsentRefused):
 
 
 class TaskError(FedbucketError):
-    """The organisation's own model or data code failed."""
+    """The organisation's own model or data code failed.
+
+    Example:
+        round.train(model, [], loss)  # raises it: there are no examples
+    """
 
 
 class RequestError(SettingsError, TaskError):
@@ -207,7 +218,11 @@ class RankLost(FedbucketError):
 
 
 class RunStopped(FedbucketError):
-    """A local run needs a person to act. Running it again resumes it from its buckets."""
+    """A study has failed, has not ended yet, or needs a person to act. A local run resumes if it is run again.
+
+    Example:
+        client.final_model()  # raises it before the study has ended
+    """
 
 
 class CohortUnreadable(FedbucketError):
@@ -255,7 +270,11 @@ class DifferentContent(StoreError):
 
 
 class NotFound(StoreError):
-    """No object at that key."""
+    """No object at that key.
+
+    Example:
+        run.weights(101)  # raises it if the run has 100 rounds
+    """
 
 
 class StudyDeleted(NotFound):

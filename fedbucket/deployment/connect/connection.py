@@ -78,6 +78,9 @@ class Connection:
         study: the study's full name.
         trainer: holds the copy of the PyTorch model that `Round.train` reuses from round to round.
         gradient_probe: tests the function of `Round.submit_gradients`.
+
+    Example:
+        client = fedbucket.connect("client.toml")
     """
 
     def __init__(

@@ -25,10 +25,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Round(GlobalModel):
-    """An open round, with the global model to train.
+    """An open round. It is also the `GlobalModel` that the round starts from.
 
     Attributes:
         total: the agreed number of rounds.
+
+    Example:
+        print(f"round {round.number + 1} of {round.total}")
     """
 
     total: int
@@ -74,10 +77,13 @@ class Round(GlobalModel):
     ) -> bool:
         """Train a copy of a PyTorch model with differential privacy for each example, and upload the update.
 
+        client.toml sets the device and the micro-batch. No checkpoints are saved.
+
         Args:
             model: a module, or a function that builds one. Training starts from the round's global weights, and does
                 not change the module.
-            dataset: a Dataset of (input, target) pairs or of dicts with "labels", or a tuple (inputs, targets).
+            dataset: a Dataset of (input, target) pairs or of dicts with "labels", or a tuple (inputs, targets). In
+                such a tuple, arrays keep their type, a data frame becomes floats, and a series of integers classes.
             loss: loss(output, target), the mean over a batch; None for cross entropy.
             collate: makes a batch from a list of examples, as in a task.
             metrics: the global model's metrics by name. They are sent only with `metrics.share = "open"`.
@@ -107,6 +113,8 @@ class Round(GlobalModel):
         metrics: Mapping[str, Any] | None = None,
     ) -> bool:
         """Clip and sum per-example gradients from any framework, and upload the step. Returns and raises as `train`.
+
+        It does not support DP-SGD.
 
         Args:
             gradients: gradients(weights, batch, seeds) returns each weight's gradients, with one example per row.

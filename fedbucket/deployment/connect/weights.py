@@ -42,6 +42,9 @@ class GlobalModel:
 
     Attributes:
         number: the round that starts from this model. Model 0 has the initial weights.
+
+    Example:
+        client.final_model().load_into(model)
     """
 
     number: int

@@ -60,7 +60,7 @@ class UnmaskingFacts:
 
 @dataclass(frozen=True)
 class ReportedRound:
-    """One line of `rounds.jsonl`.
+    """A closed round with its `number`, from 0, and whether it was `void`. It is one line of `rounds.jsonl`.
 
     Attributes:
         cohort: the clients whose updates were averaged.

@@ -46,7 +46,9 @@ class Result:
     def estimates(self) -> DataTable:
         """The main figures with their 95 % intervals: coefficients, metrics on held-out rows, or descriptive figures.
 
-        The columns start with term, estimate, low, high and p.
+        The columns start with term, estimate, low, high and p. A regression's coefficients are for an increase of 1 in
+        their inputs, and add the columns ratio, ratio_low and ratio_high. A baseline table's intervals do not include
+        sampling error. A withheld figure is NaN, except that a prediction model has no row for it.
 
         Example:
             run.result.estimates.frame().set_index("term")
@@ -55,7 +57,14 @@ class Result:
 
     @cached_property
     def tables(self) -> dict[str, DataTable]:
-        """Every table by name, with unrounded numbers.
+        """Every table by name, with unrounded numbers. Each has a method `frame()`.
+
+        - A forest plot, such as "odds-ratios", has the scale of the report. If a table of data has the same name, the
+          plot's name ends in "-plot": "by-site" holds coefficients, and "by-site-plot" ratios.
+        - An additive model has "importance" and "effects", and "pair-effects" and "site-effects" if it fitted those. In
+          "effects", numbers are in the column value, and categories and dates in level.
+        - A local run has "comparison", with each model's metrics and the federated model's gain, and "means" over the
+          sites. Both are exact, so ε does not cover them.
 
         Example:
             run.result.tables["survival"].frame()

@@ -37,7 +37,7 @@ class Run:
         reword: a function that rewrites the text of each notice. The default leaves the text unchanged.
 
     Attributes:
-        place: the argument `place`, unchanged.
+        place: the folder or bucket that was opened.
         summary: the content of summary.json or, for a bucket, the part of it that the bucket records.
 
     Example:

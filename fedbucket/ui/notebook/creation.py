@@ -83,7 +83,7 @@ def new(
 
     Args:
         data: one table with `site` or `sites`, or a dict with one per site. A table is a data frame of pandas, Polars
-            or Arrow, or a path.
+            or Arrow, or a path. A named pandas index counts as a column.
         site, sites: the column that names each row's site, or else the number of sites to split the rows into.
         target: the outcome, as "died" or with its event, as "status=dead".
         model: "additive" (the default) or "trees" to predict, "glm" for coefficients, "statistics" for a baseline
@@ -98,7 +98,8 @@ def new(
         name: the study's name.
         labels, units: each column's display name and unit of measurement in the results.
         noun: the word for one row in the results, such as "patient".
-        options: see `ModelOptions`.
+        options: further options of the command, by their names in Python. One that can be repeated takes a list, and
+            one of the form COLUMN=LEVEL also a dict. `validate` takes a `Run` or a path.
 
     Example:
         study = fedbucket.new(frame, site="hospital", target="died", model="glm", inputs=["treated", "age"])

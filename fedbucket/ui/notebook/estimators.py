@@ -262,6 +262,10 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
     ε covers one fit. It covers neither preprocessing that is fitted on the pooled rows, nor repeated fits, as in
     cross-validation or a hyperparameter search.
 
+    Every column of X is an input. The default model holds out a fifth of the rows for its evaluation. Without privacy,
+    it passes scikit-learn's estimator checks. With privacy, those fail that compare two fits, because the noise cannot
+    be seeded, or that expect good predictions from a few hundred rows.
+
     Args:
         epsilon: ε for one row or person, at δ = 1e-5; None takes the default of `fedbucket.new`.
         privacy: False turns differential privacy off.

@@ -55,14 +55,14 @@ def new_from_model(
         clients: each site's number of examples.
         learning_rate: the rate of the coordinator's optimizer, by default 0.015. Self-tuning starts from it.
         clip_norm: a fixed bound on an example's gradient. By default, the study tunes it, and the learning rates.
-        loss: the sites' loss. It serves only to recognise a classifier of three or more classes, which is more accurate
-            with a fixed clip norm.
+        loss: the sites' loss. It serves only to recognise a classifier of three or more classes, by PyTorch's cross
+            entropy or NLL loss. Such a model is more accurate with a fixed clip norm.
 
     Raises:
         FedbucketError: the folder exists, a setting is invalid, or the model cannot be trained privately.
 
     Example:
-        fedbucket.new_from_model("digits", model, {"north": 600, "south": 500, "west": 400}, epsilon=4)
+        fedbucket.new_from_model("digits", model, {"north": 600, "south": 500, "west": 400}, loss=loss, epsilon=4)
     """
     folder = Path(folder)
     if not isinstance(clients, Mapping) or not clients:
