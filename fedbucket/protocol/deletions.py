@@ -1,4 +1,4 @@
-"""The record that `prune --delete` leaves in place of a study's models and updates."""
+"""The record that `prune --delete` leaves instead of a study's models and updates."""
 
 from datetime import UTC, datetime
 

@@ -16,6 +16,7 @@ from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights
 from fedbucket.learners.tasks.method_text import describe_training
 from fedbucket.learners.tasks.normalisation import describe_treatments, read_treatments
 from fedbucket.learners.tasks.tensor_roles import list_untrained
+from fedbucket.protocol.consortium.origins import warn_of_continued_training
 from fedbucket.protocol.errors import InvalidTensorFile, NotFound, TaskError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
@@ -98,6 +99,7 @@ class TaskKind(ModelKind):
 
         model = open_model(store, self.settings.name, round_)
         notices = list_trained_noise_warnings(self.settings, sum(tensor.count for tensor in model.layout.floating))
+        notices += warn_of_continued_training(store, self.settings)
         if final_reason(model) is not None:
             notices += list_fit_warnings(store, self.settings, round_)
         results = store_notices(notices) if notices else {}

@@ -2,8 +2,14 @@
 
 from typing import Literal
 
-from fedbucket.protocol.documents import Message
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Message, find
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.fields import FederationName
+from fedbucket.protocol.stores import Store
+
+OWN_ROUNDS_ONLY = "This study's ε covers only its own rounds."
 
 
 class Origin(Message):
@@ -27,3 +33,14 @@ class Origin(Message):
             "final": f"the final model of {self.study}",
         }
         return descriptions[self.source]
+
+
+def warn_of_continued_training(store: Store, settings: FederationSettings) -> list[Notice]:
+    """Return a warning for the results of a private study that started from another study's final model."""
+    if not settings.in_consortium or not settings.uses_dp:
+        return []
+    origin = find(store, str(keys.Origin(settings.name)), Origin)
+    if origin is None or origin.source != "final":
+        return []
+    detail = f"It started from {origin.in_words}, whose privacy loss adds to it, and is unbounded if that had no ε."
+    return [Notice("unstated-privacy", OWN_ROUNDS_ONLY, detail)]

@@ -7,7 +7,7 @@ import numpy as np
 
 from fedbucket.learners.kinds import kind_of
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium.origins import Origin
+from fedbucket.protocol.consortium.origins import OWN_ROUNDS_ONLY, Origin
 from fedbucket.protocol.deletions import require_not_deleted
 from fedbucket.protocol.documents import find, sha256
 from fedbucket.protocol.errors import DifferentContent, NotFound, RunStopped, SettingsError
@@ -128,4 +128,4 @@ def _warn_of_earlier_training(earlier: FederationSettings, settings: FederationS
         detail = f"The privacy loss of {earlier.name} adds to it, as each site's ledger shows."
     else:
         detail = f"{earlier.name} had no differential privacy, so the model has no guarantee for that study's data."
-    yield Notice("unstated-privacy", "This study's ε covers only its own rounds.", detail)
+    yield Notice("unstated-privacy", OWN_ROUNDS_ONLY, detail)

@@ -78,6 +78,10 @@ def find_deployed_bucket() -> str | None:
 
     with plain_errors():
         record = Root(Path(FOLDER)).read_record("parent")
+    if record is not None and record.bucket is None:
+        raise click.UsageError(
+            f"{FOLDER}/ has no bucket yet: repeat `fedbucket invite` with --apply, or pass --parent URL"
+        )
     return record.bucket if record else None
 
 

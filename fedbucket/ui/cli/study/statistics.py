@@ -13,6 +13,7 @@ from fedbucket.protocol.settings.tables.cohort import Baseline
 from fedbucket.protocol.settings.tables.models import COUNTS_EPSILON, STATISTICS_EPSILON
 from fedbucket.reports.render.text import describe_result
 from fedbucket.ui.cli.brief import echo_lines, format_command, format_notices, wrap
+from fedbucket.ui.cli.naming import find_deployed_bucket
 from fedbucket.ui.cli.output.results import describe_privacy, relative_path
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 from fedbucket.wording import count
@@ -56,7 +57,9 @@ def command(
     what a study of `start --statistics` has released, and charges nothing.
     """
     context = click.get_current_context()
-    _check_options(context.params)
+    if federation is None and parent is None:
+        parent = find_deployed_bucket()
+    _check_options({**context.params, "parent": parent})
     if only_counts and context.get_parameter_source("epsilon") is ParameterSource.DEFAULT:
         epsilon = COUNTS_EPSILON
     baseline = None

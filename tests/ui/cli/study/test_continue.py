@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import fedbucket
 from fedbucket.protocol import keys
 from fedbucket.protocol.weights import layout
 from tests.support.studies.named_tables import Network
@@ -69,3 +70,17 @@ def test_continue_needs_trained_weights(network):
     network.start("counts")
     assert "fitted from sums" in start(network, "--from counts --name more --continue", status=1)
     assert "--from" in start(network, "draft.toml --purpose Try --continue", status=2)
+
+
+def test_the_report_of_a_continued_study_qualifies_its_epsilon(network):
+    train_script(network)
+    privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 1, "delta": 1e-5, "clip_norm": 1}
+    changes = " ".join(f"--set privacy.{name}={value}" for name, value in privacy.items())
+    assert "no guarantee" in start(network, f"--from net --name private --continue {changes}")
+    network.approve("private")
+    network.step()
+    round_ = next(fedbucket.connect("client.toml", "private").rounds(timeout=0))
+    round_.submit_gradients(lambda _, batch, seeds: {"coef": batch[0]}, (np.ones((400, 3)),))
+    network.step(2)
+    for place in (network.url, "client.toml"):
+        assert "final model of one.net" in repr(fedbucket.open(place, "one.private").result)
