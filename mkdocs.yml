@@ -97,6 +97,7 @@ nav:
       - docs/reference/consent.md
       - docs/reference/deployment.md
       - docs/reference/operations.md
+      - docs/reference/upgrading.md
       - docs/reference/glossary.md
   - Specification:
       - docs/specification/architecture.md
