@@ -29,7 +29,7 @@ from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.results.scores import gains
 
 _TUTORIAL = Path(__file__).parents[2] / "docs/tutorial/the-loop-by-hand.md"
-_COVERAGE_JOBS = ("bad-loans", "churn", "hospital-stays", "wages", "digits")
+_COVERAGE_JOBS = ("bad-loans", "card-defaults", "churn", "digits")
 _SMALL_SITE = 300  # examples
 _RIVAL_SECONDS = 600
 
@@ -115,7 +115,7 @@ def _measure_coverage(job: Job, rows: int, runs: int) -> dict[str, float]:
 @click.option("--rows", default=300, show_default=True)
 @click.option("--runs", default=200, show_default=True)
 def coverage(rows: int, runs: int) -> None:
-    """Draw test sets from five public tables."""
+    """Draw test sets from four public tables."""
     publish({name: _measure_coverage(JOBS[name](), rows, runs) for name in _COVERAGE_JOBS}, out=None)
 
 

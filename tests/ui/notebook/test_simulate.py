@@ -53,7 +53,8 @@ def test_a_risk_is_compared_with_each_site_and_with_pooling(capsys):
     }
     assert run.summary["metrics"]["federated"] == pytest.approx(expected, rel=1e-5)
     assert run.summary["metrics"]["pooled"]["auc"] > 0.8
-    assert "predicted_over_observed" not in run.summary["gains"]["pooled"]
+    has_interval = {name: gain["low"] is not None for name, gain in run.summary["gains"]["constant"].items()}
+    assert has_interval == {"auc": True, "loss": False, "spread": False}
     assert [account.epsilon_spent for account in run.ledger] == pytest.approx([4, 4, 4], abs=0.01)
     printed = capsys.readouterr().err
     assert "west alone" in printed

@@ -43,12 +43,12 @@ def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu"
     """Return the scores of `module` on all of `dataset`; raises TaskError."""
     if not task.has_own_metrics:
         return _score_tally(task, dataset, tally_split(task, module, dataset, device))
-    return score_predictions(task, dataset, *predictions(task, module, dataset, device))
+    return _score_with_own_metrics(task, dataset, *predictions(task, module, dataset, device))
 
 
 def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
     """Score another kind of model's predictions for `dataset`, given as `output`, with the task's own metrics()."""
-    return score_predictions(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
+    return _score_with_own_metrics(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
 
 
 @restores_loss
@@ -75,12 +75,12 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
         # With several outputs or targets, it is unknown which output predicts which target. The constant is then the
         # model's mean output.
         mean = map_tensors(_repeat_mean, _replace_scalars_with_nan(output))
-        scores = score_predictions(task, dataset, mean, target)
+        scores = _score_with_own_metrics(task, dataset, mean, target)
         return ConstantScores(**dict(scores), answer="mean")
     training_targets = _join_targets(task, trained)
     with task.blamed("a constant answer"):
         constant = _best_constant(task, output, target, training_targets)
-        scores = score_predictions(task, dataset, constant.expand_as(output).contiguous(), target)
+        scores = _score_with_own_metrics(task, dataset, constant.expand_as(output).contiguous(), target)
     has_classes = _predicts_classes(output, target) or _are_binary(training_targets)
     answer: Answer = "majority class" if has_classes else "mean"
     return ConstantScores(**dict(scores), answer=answer)
@@ -161,8 +161,7 @@ def _are_binary(targets: torch.Tensor) -> bool:
     return bool((targets <= 1).all())  # the ignored label is negative
 
 
-def score_predictions(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
-    """Score the joined outputs of all of `dataset` with the task's own metrics()."""
+def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
 
     def measure(mask: torch.Tensor | None) -> Metrics:
         if mask is None:

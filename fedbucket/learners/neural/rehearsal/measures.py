@@ -150,6 +150,8 @@ def score_measures(task: Task, module: Module, dataset: Dataset[Any], constant: 
         return compute_measures([batch for totals in totals_by_group if totals is not left_out for batch in totals])
 
     replicates = tuple(map(measure_without, totals_by_group)) if examples > 1 else ()
+    for replicate in replicates:
+        replicate.pop("loss", None)  # it gets no interval, because a test set can lack the few rows that dominate it
     return Scores(rows=examples, metrics=measure_without(None), partial=replicates)
 
 

@@ -14,8 +14,7 @@ from torch.utils.data import ConcatDataset, Dataset
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.learners.kind import Functions
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.neural.assessment.evaluation import predictions
-from fedbucket.learners.neural.assessment.scoring import score, score_predictions
+from fedbucket.learners.neural.assessment.evaluation import evaluate, predictions
 from fedbucket.learners.neural.kind import NeuralKind
 from fedbucket.learners.neural.rehearsal.constant import fit_constant
 from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_example
@@ -106,7 +105,7 @@ class RehearsalSite(NeuralSite):
             return None
         scores = score_measures(self._batch_task, model, rows)
         if self._task.has_own_metrics:
-            return _join(scores, score(self._task, model, rows))
+            return _add_own_metrics(scores, evaluate(self._task, model, rows, "cpu"))
         return scores
 
     def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
@@ -121,7 +120,7 @@ class RehearsalSite(NeuralSite):
         if self._task.has_own_metrics:
             output, targets = predictions(self._task, module, rows, "cpu")
             with suppress(TaskError):  # a metric may be undefined for a constant
-                scores = _join(scores, score_predictions(self._task, rows, constant(output, targets), targets))
+                scores = _add_own_metrics(scores, self._task.metrics(constant(output, targets), targets))
         return ConstantScores(**dict(scores), answer="constant")
 
     def fit_baseline(
@@ -136,12 +135,10 @@ class RehearsalSite(NeuralSite):
         return module
 
 
-def _join(scores: Scores, own_scores: Scores) -> Scores:
-    """Add the user's own metrics to the measures. They get intervals only if their jackknife groups match."""
-    replicates = [
-        {name: value for name, value in replicate.items() if name not in own_scores.metrics}
-        for replicate in scores.partial
-    ]
-    if own_scores.rows == scores.rows and own_scores.partial:
-        replicates = [replicate | own for replicate, own in zip(replicates, own_scores.partial, strict=True)]
-    return Scores(rows=scores.rows, metrics=scores.metrics | own_scores.metrics, partial=tuple(replicates))
+def _add_own_metrics(scores: Scores, metrics: Metrics) -> Scores:
+    """Add the user's own metrics to the measures. They get no intervals, even if they take a measure's name."""
+    finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
+    replicates = []
+    for replicate in scores.partial:
+        replicates.append({name: value for name, value in replicate.items() if name not in finite})
+    return Scores(rows=scores.rows, metrics=scores.metrics | finite, partial=tuple(replicates))
