@@ -258,6 +258,7 @@ def test_only_listed_modules_remove_objects() -> None:
         "fedbucket/protocol/stores/",
         "fedbucket/deployment/self_hosted/retention.py",
         "fedbucket/reports/runs/bucket.py",
+        "fedbucket/local/rehearsal.py",  # expires old models in memory, as a lifecycle rule does
         "fedbucket/client/consortium/relay.py",  # removes masking keys, which have a store of their own
         "tests/",
     )

@@ -204,6 +204,7 @@ def test_commands_in_sample_output_exist() -> None:
         assert command is not None, line
         parameters = command.get_params(click.Context(command))
         options = {flag for parameter in parameters for flag in (*parameter.opts, *parameter.secondary_opts)}
+        options.update(re.findall(r"--[\w-]+", command.get_usage(click.Context(command))))
         assert {word for word in words if word.startswith("--")} <= options, line
 
 

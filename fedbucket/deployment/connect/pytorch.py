@@ -1,8 +1,7 @@
 """Train and load a user's PyTorch module for `fedbucket.connect`. PyTorch is imported only when a module is passed."""
 
 import inspect
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -121,12 +120,8 @@ def arrange_rehearsal(
     return sizes, examples.list_functions(model, **optional)
 
 
-@contextmanager
-def keeping_generators() -> Iterator[None]:
-    """Allow gradients within the block, and leave the user's random generators as they were."""
-    import torch
+def keeping_generators() -> AbstractContextManager[None]:
+    """Return a context that allows gradients, and leaves the user's random generators as they were."""
+    from fedbucket.learners.neural.script_model import training_in_script
 
-    from fedbucket.learners.neural.generators import keep_generators
-
-    with keep_generators(), torch.enable_grad():
-        yield
+    return training_in_script()

@@ -5,7 +5,8 @@ This is the PyTorch side of `new_from_model()`, `round.train()` and `load_into()
 
 import copy
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -68,6 +69,13 @@ def build_initial_model(model: Any, settings: FederationSettings) -> InitialMode
     return InitialModel(content, sorted(floating - trained), trained_ties)
 
 
+@contextmanager
+def training_in_script() -> Iterator[None]:
+    """Allow gradients within the block, and leave the script's random generators as they were."""
+    with keep_generators(), torch.enable_grad():
+        yield
+
+
 def count_script_classes(model: Any, loss: Any) -> int | None:
     """Return `count_known_classes` of a module, or of a function that builds one."""
     if not isinstance(model, Module):
@@ -128,7 +136,7 @@ class ScriptModel:
         self._dataset = to_dataset(dataset, "round.train()")
         client = assignment.client.model_copy(update={"data": ""})  # the script has read the data
         arguments = (client, loss, collate)
-        with keep_generators(), torch.enable_grad():
+        with training_in_script():
             if self._training is None or arguments != self._checked_arguments:
                 self._training = self._prepare_training(client, assignment.settings, loss, collate)
                 self._checked_arguments = arguments

@@ -75,11 +75,10 @@ def write_task_study(
     texts = _format_texts(Outline(path.name, sizes, method, public_keys=public_keys), options, template)
     files = {name: text.encode() for name, text in texts.items()}
     files.update(_make_data(template, sizes))
-    key_files = write_keys(path / "clients", private_keys)
     for name, content in files.items():
         (path / name).parent.mkdir(parents=True, exist_ok=True)
         (path / name).write_bytes(content)
-    return [path / name for name in files] + key_files
+    return [path / name for name in files] + write_keys(path / "clients", private_keys)
 
 
 def _divide_examples(sites: int, scale: int) -> dict[str, int]:

@@ -160,7 +160,7 @@ succeed("export", "run", "--to", "csv")
 succeed("export", "run", "--to", "svg")
 local = {
     "figure": Path("run/svg/first.svg").read_text(),
-    "help": succeed("new", "--help"),
+    "help": succeed("new", "--help-all"),
     "setting": read_federation(Path("toy/federation.toml")).table.means.smoothing,
     "invalid": text(run("new", "bad", "--from", "a.csv", "--model", "means", "--smoothing", "0")),
     "misplaced": text(run("new", "bad", "--from", "a.csv", "--smoothing", "2")),

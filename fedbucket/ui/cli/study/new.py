@@ -151,9 +151,9 @@ _OVERVIEW = f"""\
 Examples:
   # Predict a risk or a value, from one table per site
   fedbucket new study --from a.csv b.csv c.csv --target died
-  # Odds ratios (logistic regression), from one table of all sites
+  # Estimate odds ratios (logistic regression), from one table of all sites
   fedbucket new study --from all.csv --site-column site --model glm --target died
-  # Survival curves and hazard ratios
+  # Estimate survival curves (as Kaplan-Meier) and hazard ratios
   fedbucket new study --from a.csv b.csv --time months --event died=yes
   # Classify texts, or images in a folder per class
   fedbucket new study --from a.csv b.csv --text note --target diagnosis
@@ -178,7 +178,7 @@ Main options:
   --no-privacy             No differential privacy: exact results.
   --no-secure-aggregation  Let the coordinator see each site's own update.
   --rounds N               The number of training rounds.
-  --help-all               Show all options, also for validating a model.
+  --help-all               Show all options, also to validate a model's AUC.
 """
 
 

@@ -64,7 +64,7 @@ def test_folder_without_cards_is_refused(tmp_path: Path) -> None:
     assert "expected the sites' cards" in new(tmp_path, tmp_path).output
 
 
-@pytest.mark.parametrize("option", ["--epsilon=3", "--no-privacy", "--target=y"])
+@pytest.mark.parametrize("option", ["--model=glm", "--secure-aggregation", "--target=y"])
 def test_deployed_does_not_advise_adding_tables(tmp_path: Path, option: str) -> None:
     result = CliRunner().invoke(main, ["new", str(tmp_path / "study"), "--deployed", str(CARDS), option])
     assert result.exit_code == 2
