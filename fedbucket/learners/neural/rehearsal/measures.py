@@ -142,7 +142,7 @@ def score_measures(task: Task, module: Module, dataset: Dataset[Any], constant: 
     examples = len(cast(Sized, dataset))
     groups = assign_jackknife_groups(examples)
     totals_by_group = []
-    for group in groups.unique():
+    for group in range(int(groups.max()) + 1):
         members = Subset(dataset, torch.where(groups == group)[0].tolist())
         totals_by_group.append(total_batches(task, module, members, constant=constant))
 
