@@ -95,10 +95,10 @@ def run_study(
     findings = {ALL: reporter.report(state)}
     for site, site_state in read_sites(state, sites).items():
         if site_state is not None:
-            findings[site] = reporter.report(site_state)
+            findings[site] = reporter.report_part(findings[ALL], site_state)
     if len(reporter.groups) > 1:
         for level in reporter.groups[:2]:  # the two levels of `g`, without the extra group for unlisted values
-            findings[f"group {level}"] = reporter.report(state, level)
+            findings[f"group {level}"] = reporter.report_part(findings[ALL], state, level)
     return findings
 
 

@@ -19,6 +19,7 @@ _ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the first round's standardised 
 # One weight for each of `ErrorMoments.sums`. Their squares add up to 1, which keeps a row's vector within norm 1.
 _WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])
 _ROWS_INDEX = 0  # positions in `ErrorMoments.sums`
+SQUARED_DEVIATIONS_INDEX = 2
 _SQUARED_ERRORS_INDEX = 3
 _CLIPPED_ROWS_INDEX = 4
 _DEFAULT_LIMIT = 3.0  # the clipping limit if the first round is void
@@ -61,12 +62,12 @@ class ErrorMoments:
     def clipped_rows(self) -> Estimate:
         return self._estimate(_CLIPPED_ROWS_INDEX)
 
-    def with_clipped_rows(self, count: float) -> "ErrorMoments":
-        """Return the total with an assumed number of clipped rows in place of the noised one."""
+    def with_clipped_rows(self, count: float, noise_sd: float = 0.0) -> "ErrorMoments":
+        """Return the total with this number of clipped rows instead of its own."""
         sums = self.sums.copy()
         noise_sds = self.noise_sds.copy()
         sums[_CLIPPED_ROWS_INDEX] = count
-        noise_sds[_CLIPPED_ROWS_INDEX] = 0.0
+        noise_sds[_CLIPPED_ROWS_INDEX] = noise_sd
         return replace(self, sums=sums, noise_sds=noise_sds)
 
     def _estimate(self, index: int) -> Estimate:

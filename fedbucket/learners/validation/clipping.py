@@ -6,17 +6,24 @@ near 1 if nearly all variation was clipped away, as with rare costs. The thresho
 simulated costs and public tables.
 """
 
+from dataclasses import replace
 from typing import Literal
 
 import numpy as np
 
-from fedbucket.learners.evaluation.error_sums import ErrorMoments
+from fedbucket.learners.evaluation.error_sums import SQUARED_DEVIATIONS_INDEX, ErrorMoments
+from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.sums.distribution import Distribution
+from fedbucket.learners.validation.outcomes import Figure
 
 Distortion = Literal["negligible", "notable", "severe", "dominant"]
 """Notable clipping gets a warning. Severe clipping distorts r² and the RMSE, and dominant clipping all figures."""
 
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
+_EXCEEDED_SDS = 2.5  # noise alone reaches this in 0.6 % of the studies
+_MEAN_EXCESS = 2.0  # how far beyond the limit the counted rows may lie on average, in units of the limit
+_CLEAR_SDS = 8.0  # from here on, the sum of squared deviations passes the checks without the help of noise
+_SELECTED_NOISE_FACTOR = 1.75
 _NOTABLE_WEIGHT = 0.05
 _SEVERE_WEIGHT = 0.3
 _DOMINANT_WEIGHT = 0.7
@@ -40,6 +47,46 @@ def count_surely_clipped(moments: ErrorMoments) -> float:
     """Return a lower bound on the number of clipped rows; 0 if noise can explain their count."""
     clipped = moments.clipped_rows
     return max(clipped.value - _SIGNIFICANT_SDS * clipped.error, 0.0)
+
+
+def exceeds_range(moments: ErrorMoments) -> bool:
+    """Return whether significantly many rows lie beyond a limit that covers the agreed range."""
+    clipped = moments.clipped_rows
+    return clipped.value > _EXCEEDED_SDS * clipped.error
+
+
+def allow_for_excess(figures: dict[str, Figure], moments: ErrorMoments, limit: float) -> dict[str, Figure]:
+    """Extend the intervals of both mean errors by what the clipped rows may have lost, including those in the noise.
+
+    Args:
+        limit: the clipping limit, in the outcome's unit.
+    """
+    clipped = moments.clipped_rows
+    # Noise may hide one standard deviation of further rows, each at twice the limit.
+    lost = _MEAN_EXCESS * max(clipped.value, 0.0) + clipped.error
+    excess = limit * lost / max(moments.rows.value, 1.0)
+    return figures | {
+        "mean_error": _extend(figures["mean_error"], down=excess, up=excess),
+        "mae": _extend(figures["mae"], down=0.0, up=excess),
+    }
+
+
+def allow_for_selection(moments: ErrorMoments) -> ErrorMoments:
+    """Enlarge the stated noise of the squared deviations, if their sum is not far above it.
+
+    r² is given only if that sum, its divisor, is large enough. A sum that barely passes owes that partly to its noise.
+    """
+    noise_sds = moments.noise_sds.copy()
+    if moments.sums[SQUARED_DEVIATIONS_INDEX] < _CLEAR_SDS * noise_sds[SQUARED_DEVIATIONS_INDEX]:
+        noise_sds[SQUARED_DEVIATIONS_INDEX] *= _SELECTED_NOISE_FACTOR
+    return replace(moments, noise_sds=noise_sds)
+
+
+def _extend(figure: Figure, down: float, up: float) -> Figure:
+    if not isinstance(figure, Estimate):
+        return figure
+    low, high = figure.ends
+    return estimate_from_bounds(figure.value, low - down, high + up)
 
 
 def judge_clipping(moments: ErrorMoments, has_doubtful_tail: bool) -> Distortion:

@@ -6,10 +6,12 @@ The study's predictions come from a fitted model, from a column, or from a publi
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
+from fedbucket.learners.evaluation.error_sums import LARGEST_VALUE
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.validation.predictions import (
     event_of,
@@ -28,6 +30,7 @@ from fedbucket.wording import count, join_first_few
 # A validation scales errors by the distance between the outcome's first and last decile. That distance is 0 once 90 %
 # of the outcomes are 0, so the remark starts at a slightly smaller share.
 _MAX_ZERO_SHARE = 0.85
+_MAX_LOST_VARIANCE = 0.05  # outcomes outside the range get a remark if clipping them removes more of the variance
 _IMPLAUSIBLE_RATIO = 10.0  # if expected and observed events differ by this factor, a column may have the wrong unit
 
 
@@ -36,6 +39,35 @@ class Remark(NamedTuple):
 
     column: str
     text: str
+
+
+class _RangeExcess:
+    """Counts the outcomes outside the agreed range, and measures how much of the variance lies there."""
+
+    def __init__(self, table: Table) -> None:
+        outcome = table.columns[table.target]
+        self._range = outcome.range if isinstance(outcome, Numeric) else None
+        self.outside = 0
+        self._rows = 0
+        self._sums = np.zeros(2)  # of the outcomes as they are, and clipped to the range
+        self._squares = np.zeros(2)
+
+    def add(self, outcomes: NDArray[Any]) -> None:
+        if self._range is None:
+            return
+        low, high = self._range
+        clipped = np.clip(outcomes, low, high)
+        self.outside += int(np.count_nonzero(clipped != outcomes))
+        self._rows += len(outcomes)
+        distances = np.clip(np.array([outcomes, clipped]) - low, -LARGEST_VALUE, LARGEST_VALUE)
+        self._sums += distances.sum(axis=1)
+        self._squares += np.square(distances).sum(axis=1)
+
+    def matters(self) -> bool:
+        if not self.outside:
+            return False
+        whole, clipped = self._squares - self._sums**2 / self._rows
+        return bool(clipped <= (1 - _MAX_LOST_VARIANCE) * whole)
 
 
 class ExclusionCounts:
@@ -56,7 +88,7 @@ class ExclusionCounts:
         self.complete = 0
         self._invalid_risks = 0
         self._zero_outcomes = 0
-        self._outcomes_outside = 0
+        self._excess = _RangeExcess(table)
         self._observed_events = 0
         self._expected_events = 0.0
         self._invalid = Counter[str]()
@@ -76,7 +108,7 @@ class ExclusionCounts:
         # If a row with valid inputs is still unusable, its predicted risk is not valid.
         self._invalid_risks += int(np.count_nonzero(has_valid_inputs & ~is_complete))
         self._zero_outcomes += int(np.count_nonzero(complete.values[table.target] == 0))
-        self._outcomes_outside += _count_outcomes_outside(table, complete)
+        self._excess.add(complete.values[table.target])
 
         if self._model is not None:
             for name, is_unfamiliar in find_unfamiliar(self._model, complete).items():
@@ -97,11 +129,11 @@ class ExclusionCounts:
                 where = f"{unfamiliar_count:,} of {count(self.complete, 'row')}"
                 yield Remark(name, f"is missing, unlisted or far outside the model's range in {where}: check its unit")
         yield from _compare_events(self._table, self._observed_events, self._expected_events)
-        yield from self._check_outcome_scale()
-        if self._outcomes_outside:
-            where = f"{self._outcomes_outside:,} of {count(self.complete, 'row')}"
-            remedy = "widen its `range`, or a private validation's errors can be far too low"
+        if self._excess.matters():
+            where = f"{self._excess.outside:,} of {count(self.complete, 'row')}"
+            remedy = "widen its `range`, or a private validation's errors may be withheld or too low"
             yield Remark(self._table.target, f"is outside the agreed range in {where}: {remedy}")
+        yield from self._check_outcome_scale()
 
     def _check_outcome_scale(self) -> Iterator[Remark]:
         """Yield a remark if a numeric outcome without a range is 0 too often for its scale to be learned."""
@@ -109,21 +141,12 @@ class ExclusionCounts:
         if not isinstance(outcome, Numeric) or outcome.range is not None:
             return
         if self._zero_outcomes > _MAX_ZERO_SHARE * self.complete:
-            where = f"{self._zero_outcomes:,} of {count(self.complete, 'row')}"
+            where = f"over {100 * _MAX_ZERO_SHARE:.0f} % of the rows"
             remedy = "give it a `range` in the study's settings, or every figure may be withheld"
             yield Remark(self._table.target, f"is 0 in {where}: {remedy}")
 
     def _describe_left_out(self, rows: int) -> str:
         return f"{rows:,} of {count(self.rows, 'row')}, which are left out"
-
-
-def _count_outcomes_outside(table: Table, rows: Columns) -> int:
-    outcome = table.columns[table.target]
-    if not isinstance(outcome, Numeric) or outcome.range is None:
-        return 0
-    low, high = outcome.range
-    values = rows.values[table.target]
-    return int(np.count_nonzero((values < low) | (values > high)))
 
 
 def _can_compare_events(table: Table) -> bool:

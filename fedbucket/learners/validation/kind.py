@@ -146,14 +146,15 @@ class ValidationKind(ReportKind):
             return {}
         state = self.read_state(store, round_)
         learner = ValidationLearner(study_of(self.settings))  # `self.learner` is a wrapper that counts the flow of rows
+        overall = learner.report(state)
         sites: dict[str, Findings | None] = {}
         for site, site_state in read_sites(state, self.settings.roster).items():
-            sites[site] = None if site_state is None else learner.report(site_state)
+            sites[site] = None if site_state is None else learner.report_part(overall, site_state)
         group_labels = self._name_groups(learner.groups)
         results = ValidationResults(
-            overall=learner.report(state),
+            overall=overall,
             sites=sites,
-            groups={label: learner.report(state, position) for position, label in group_labels.items()},
+            groups={label: learner.report_part(overall, state, position) for position, label in group_labels.items()},
             unit=self.unit,
             notes=tuple(self._list_notes(state)),
             caveats=(TOO_NARROW,) if ignores_persons(self.settings) else (),

@@ -222,6 +222,18 @@ class ValidationLearner(SumLearner):
             return self._sums.read_location(state, total)
         return {_TOTALS_KEY: total.values.reshape(len(self.groups), -1), _NOISE_SD_KEY: np.array([total.noise_sd])}
 
+    def report_part(self, overall: Findings, state: State, group: int | None = None) -> Findings:
+        """Return the findings of a site, given its own `state`, or of a group.
+
+        A private figure of a numeric outcome is withheld if the `overall` one is. A part has less evidence of a long
+        tail than all rows have, so it would pass the same checks mainly by chance.
+        """
+        findings = self.report(state, group)
+        if not self._is_private or not isinstance(self._sums, ValueSums):
+            return findings
+        withheld = {name: figure for name, figure in overall.figures.items() if isinstance(figure, str)}
+        return findings._replace(figures={**findings.figures, **withheld})
+
     def report(self, state: State, group: int | None = None) -> Findings:
         """Return the findings of the group with this index in `groups`, or of all rows."""
         stored = _ValidationState(state)

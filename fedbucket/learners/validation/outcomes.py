@@ -28,7 +28,11 @@ LONG_TAIL = (
     "a few large outcomes or errors may dominate, and privacy clips them: give the outcome a `range` that covers them "
     "in a new study"
 )
-RESULT_DEPENDENT_REASONS = (CLIPPED, LONG_TAIL, FEW_SURVIVORS, UNDERESTIMATED)
+OUTSIDE_RANGE = "some outcomes or predictions lie outside the agreed `range`, and may dominate: widen it in a new study"
+HIDDEN_TAIL = (
+    "a few large errors may dominate the squares, and the noise hides them: this needs more rows or a larger ε"
+)
+RESULT_DEPENDENT_REASONS = (CLIPPED, LONG_TAIL, OUTSIDE_RANGE, HIDDEN_TAIL, FEW_SURVIVORS, UNDERESTIMATED)
 """Reasons for withholding that depend on a site's own result. Pooling only the other sites would be biased."""
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
 _MIN_NONZERO_COUNT = 0.5  # counts are floats, and a smaller one rounds to 0

@@ -163,7 +163,10 @@ class _ValidationView:
             if len(estimates) > 1:
                 lowest, *_, highest = sorted(estimates, key=lambda site: estimates[site].value)
                 low, high = _format_extremes(name, estimates[lowest], estimates[highest])
-                sentence = f"{capitalize_first(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}."
+                sentence = f"{capitalize_first(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}"
+                if len(estimates) < len(self.findings.sites):
+                    sentence += f", among the {len(estimates)} of {len(self.findings.sites)} sites that have it"
+                sentence += "."
                 _, top_of_lowest = estimates[lowest].ends
                 bottom_of_highest, _ = estimates[highest].ends
                 if bottom_of_highest <= top_of_lowest:

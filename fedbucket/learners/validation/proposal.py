@@ -14,7 +14,7 @@ from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import find_column, retarget
-from fedbucket.learners.validation.file_checks import ExclusionCounts
+from fedbucket.learners.validation.file_checks import ExclusionCounts, Remark
 from fedbucket.learners.validation.kind import MODEL_FILE
 from fedbucket.learners.validation.predictions import load_model
 from fedbucket.learners.validation.specification import (
@@ -31,6 +31,7 @@ from fedbucket.tables.blocks.streaming import stream_rows
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts, propose
 from fedbucket.tables.schema.sites import Sites
+from fedbucket.wording import join_first_few
 
 _MAX_LISTED_COLUMNS = 12  # in the error about a missing column
 _FIGURE_OPTIONS = (
@@ -231,7 +232,7 @@ def _require_columns(sites: Sites, request: ValidationSpecification) -> None:
     for name in required:
         if match_name(name, sites.names) not in sites.names:
             examples = ", ".join(sites.names[:_MAX_LISTED_COLUMNS])
-            raise TaskError(f"{sites.files[0]}: expected a column {name!r} in every file, got {examples}")
+            raise TaskError(f"{sites.labels[0]}: expected a column {name!r} in every file, got {examples}")
 
 
 def _check_files(sites: Sites, table: Table, model: TableModel | None) -> dict[str, str]:
@@ -256,8 +257,11 @@ def _check_files(sites: Sites, table: Table, model: TableModel | None) -> dict[s
             "are on another scale. Divide percentages by 100, and check the score's link"
         )
 
+    files_by_remark: dict[Remark, list[str]] = {}
+    for file, counts in zip(sites.labels, counts_by_file, strict=True):
+        for remark in counts.list_remarks():
+            files_by_remark.setdefault(remark, []).append(file)
     remarks: dict[str, list[str]] = {}
-    for file, counts in zip(sites.files, counts_by_file, strict=True):
-        for column, text in counts.list_remarks():
-            remarks.setdefault(column, []).append(f"in {file} {text}")
+    for (column, text), files in files_by_remark.items():
+        remarks.setdefault(column, []).append(f"in {join_first_few(files)} {text}")
     return {column: "; ".join(texts) for column, texts in remarks.items()}

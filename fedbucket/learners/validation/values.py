@@ -4,7 +4,8 @@ The sums take two rounds. The *locating* round finds the limit at which predicti
 *measuring* round sums the clipped errors. Both build on the `ErrorSums` with which a training study is evaluated.
 
 A private study cannot locate a few large errors. If the outcome has an agreed range, the limit therefore covers that
-range. Otherwise, the figures are withheld if `clipping` finds that such errors may dominate.
+range, and the rows beyond the limit are counted with less noise, because the range may be wrong. With or without a
+range, figures are withheld if `clipping` finds that such rows may dominate them.
 """
 
 import math
@@ -22,11 +23,18 @@ from fedbucket.learners.evaluation.error_sums import (
 )
 from fedbucket.learners.evaluation.figures import CLIPPED, TOO_FEW, TOO_WIDE
 from fedbucket.learners.evaluation.state import EvaluationState
-from fedbucket.learners.results.intervals import Estimate, divide_sums, estimate_from_bounds, estimate_from_sd
+from fedbucket.learners.results.intervals import Estimate, Z, divide_sums, estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.results.rounding import format_significant
 from fedbucket.learners.sums.ranges import RangeFinder
-from fedbucket.learners.validation.clipping import Distortion, count_surely_clipped, judge_clipping, may_hide_tail
-from fedbucket.learners.validation.outcomes import LONG_TAIL, Figure, Findings, OutcomeSums
+from fedbucket.learners.validation.clipping import (
+    Distortion,
+    allow_for_excess,
+    allow_for_selection,
+    exceeds_range,
+    judge_clipping,
+    may_hide_tail,
+)
+from fedbucket.learners.validation.outcomes import HIDDEN_TAIL, LONG_TAIL, OUTSIDE_RANGE, Figure, Findings, OutcomeSums
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.tables.validation import UNCLIPPED_VERSION
 from fedbucket.protocol.sums import State, Total
@@ -44,14 +52,15 @@ _NO_SCALE = "nearly all outcomes are 0, so their scale could not be learned: giv
 _EVALUATION_WEIGHT = math.sqrt(0.7)
 _SIGNED_WEIGHT = math.sqrt(0.15)
 _ABSOLUTE_WEIGHT = math.sqrt(0.15)
+# With an agreed range, that whole vector and a second count of the clipped rows are weighted in the same way.
+_ERRORS_WEIGHT = math.sqrt(0.65)
+_COUNT_WEIGHT = math.sqrt(0.35)
 
 # The indices by which `ErrorSums` knows the two rounds.
 _LOCATING_ROUND = 0
 _MEASURING_ROUND = 1
 
 _FIGURES = ("r2", "mean_error", "mae", "rmse")
-_WIDE_RANGE = "the noise is too large for so few rows, because it grows with the square of the outcome's `range`"
-_CLEAR_SDS = 10.0  # a sum of squares is clearly above 0 at this many standard deviations of noise
 _EXTRA_SUMS = 3  # after the `ErrorSums`: the signed errors, the absolute errors and their fourth powers
 _MAX_CLIPPED_SHARE = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
 _MAX_CLIPPED_SQUARES = 0.15  # the RMSE is withheld if clipped rows make up a larger share of the sum of squares
@@ -69,7 +78,8 @@ class ValueSums(OutcomeSums):
     """The sums for a numeric outcome.
 
     A sum starts with the `ErrorSums` of a training study's evaluation. The signed and the absolute errors follow,
-    clipped to the same limit. The last element is the sum of the errors' fourth powers, or 0 with differential privacy.
+    clipped to the same limit. The last element is the sum of the errors' fourth powers. With differential privacy,
+    it is the second count of the clipped rows if the limit covers an agreed range, and otherwise 0.
 
     Args:
         ranges: reads the outcome's distribution from the state, to judge its tail.
@@ -78,6 +88,9 @@ class ValueSums(OutcomeSums):
     def __init__(self, table: Table, is_noised: bool, ranges: RangeFinder | None = None) -> None:
         super().__init__(table, is_noised)
         self._ranges = ranges
+        self._agreed_range: tuple[float, float] | None = None  # set only if the clipping limit must cover it
+        if is_noised and self.section.version >= UNCLIPPED_VERSION:
+            self._agreed_range = getattr(table.columns[table.target], "range", None)
         self._evaluation = ErrorSums()
         self.locating_size = self._evaluation.size
         self.size = self._evaluation.size + _EXTRA_SUMS
@@ -91,9 +104,10 @@ class ValueSums(OutcomeSums):
 
     def read_location(self, state: State, total: Total) -> State:
         located = self._evaluation.step(_LOCATING_ROUND, state, total)
-        reach = self._measure_reach(state)
-        if reach is None or not self.is_noised or self.section.version < UNCLIPPED_VERSION:
+        if self._agreed_range is None:
             return located
+        centre, scale = state[TARGET].tolist()
+        reach = max(abs(end - centre) for end in self._agreed_range) / max(scale, MIN_SCALE)
         return {"evaluation.threshold": np.array([max(EvaluationState(located).threshold, reach)])}
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
@@ -105,60 +119,55 @@ class ValueSums(OutcomeSums):
         # The fourth powers need no weight, because they are sent only without differential privacy.
         fourth_powers = 0.0 if self.is_noised else errors**4 @ rows.weights
         evaluation = self._evaluation.sum_rows(_MEASURING_ROUND, state, predicted, observed, rows.weights)
-        return np.append(_EVALUATION_WEIGHT * evaluation, [signed_sum, absolute_sum, fourth_powers])
+        sums = np.append(_EVALUATION_WEIGHT * evaluation, [signed_sum, absolute_sum])
+        if self._agreed_range is None:
+            return np.append(sums, fourth_powers)
+        is_clipped = np.maximum(np.abs(observed), np.abs(observed - predicted)) > limit
+        return np.append(_ERRORS_WEIGHT * sums, _COUNT_WEIGHT * (is_clipped @ rows.weights))
 
     def report(self, state: State, total: Total) -> Findings:
         """Return r², the mean error, the mean absolute error and the root mean squared error."""
-        evaluation_total = Total(total.values[:-_EXTRA_SUMS] / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
-        measured_state = self._evaluation.step(_MEASURING_ROUND, state, evaluation_total)
-        moments = read_error_moments({**state, **measured_state})
+        total, moments = self._read_total(state, total)
         _, scale = state[TARGET].tolist()
         if scale <= MIN_SCALE:  # every error has been clipped to almost 0
             return Findings(moments.rows, dict.fromkeys(_FIGURES, _NO_SCALE))
 
         limit = moments.limit * scale  # the clipping limit, in the outcome's unit
-        reach = self._measure_reach(state)
-        covers_range = self.is_noised and reach is not None and moments.limit >= reach
-        if covers_range and not count_surely_clipped(moments):
-            figures = self._estimate_figures(total, moments.with_clipped_rows(0), scale)
-            note = "The intervals assume that outcomes and predictions lie within the outcome's agreed range."
-            if self._has_doubtful_tail(state, limit):
-                note = (
-                    f"Errors were clipped at {format_significant(limit)}, and the noise can hide a few larger ones. "
-                    "The figures hold only if each site's check finds no outcome outside the agreed range."
-                )
-            figures = _withhold_hidden_squares(figures, moments)
-            return Findings(moments.rows, figures, notes=(*_list_r2_notes(figures), note))
-
         figures = self._estimate_figures(total, moments, scale)
         distortion = self._judge_clipping(state, moments, limit)
+        if distortion == "notable" and self.is_noised and self._has_doubtful_tail(state, limit):
+            figures |= self._estimate_squares_cautiously(total, moments, scale)
+        if self._agreed_range is not None:
+            return _judge_range(figures, moments, distortion, limit)
+
         if distortion == "severe":
             # Noise may have lowered the count of clipped rows, so the means allow for its upper bound.
             _, most_clipped = moments.clipped_rows.within(minimum=0).ends
             figures = self._estimate_figures(total, moments.with_clipped_rows(most_clipped), scale)
+            figures = allow_for_excess(figures, moments, limit)
             figures |= {"r2": LONG_TAIL, "rmse": LONG_TAIL}
         elif distortion == "dominant" and figures["mean_error"] != TOO_FEW:
             figures = dict.fromkeys(_FIGURES, LONG_TAIL)
         notes = _list_r2_notes(figures)
         if distortion in ("notable", "severe"):
-            notes.append(
-                f"Prediction errors, and the outcomes' distances from their median, were clipped at "
-                f"{format_significant(limit)}. If a few are far larger, the true figures lie outside their intervals: "
-                "r² is then usually lower, and the errors are higher."
-            )
+            notes.append(_describe_clipping(limit))
         elif distortion == "negligible" and self.is_noised:
-            notes.append(
-                f"The intervals assume that no error is far above the clipping limit of {format_significant(limit)}."
-            )
+            notes.append(_state_assumption(limit))
         return Findings(moments.rows, figures, notes=tuple(notes))
 
-    def _measure_reach(self, state: State) -> float | None:
-        """Return the standardised distance from the centre to the agreed range's far end; None without a range."""
-        agreed = getattr(self.table.columns[self.table.target], "range", None)
-        if agreed is None:
-            return None
-        centre, scale = state[TARGET].tolist()
-        return float(max(abs(end - centre) for end in agreed) / max(scale, MIN_SCALE))
+    def _read_total(self, state: State, total: Total) -> tuple[Total, ErrorMoments]:
+        """Return the total without `_ERRORS_WEIGHT`, and its moments with the best count of the clipped rows."""
+        if self._agreed_range is None:
+            return total, self._read_moments(state, total)
+        errors_total = Total(total.values / _ERRORS_WEIGHT, total.noise_sd / _ERRORS_WEIGHT)
+        moments = self._read_moments(state, errors_total)
+        clipped_rows = total.values[-1] / _COUNT_WEIGHT
+        return errors_total, moments.with_clipped_rows(clipped_rows, total.noise_sd / _COUNT_WEIGHT)
+
+    def _read_moments(self, state: State, total: Total) -> ErrorMoments:
+        evaluation_total = Total(total.values[:-_EXTRA_SUMS] / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
+        measured_state = self._evaluation.step(_MEASURING_ROUND, state, evaluation_total)
+        return read_error_moments({**state, **measured_state})
 
     def _judge_clipping(self, state: State, moments: ErrorMoments, limit: float) -> Distortion:
         if not self.is_noised:
@@ -175,7 +184,7 @@ class ValueSums(OutcomeSums):
         if not self.is_noised:
             moments = replace(moments, fourth_powers=fourth_powers)
         # `largest_error` is the standard error above which r² would be withheld.
-        evaluation = evaluate_errors(moments, scale, largest_error=math.inf)
+        evaluation = evaluate_errors(allow_for_selection(moments), scale, largest_error=math.inf)
         limit = moments.limit * scale  # the clipping limit, in the outcome's unit
         reason_if_withheld = evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
         r2 = evaluation.metrics.get("r2") or reason_if_withheld
@@ -207,6 +216,16 @@ class ValueSums(OutcomeSums):
             "rmse": _bound_by_mae(rmse, mae),
         }
 
+    def _estimate_squares_cautiously(self, total: Total, moments: ErrorMoments, scale: float) -> dict[str, Figure]:
+        """Return r² and the RMSE for the upper bound of the clipped rows.
+
+        An outcome whose squares are usually withheld gets through mainly when noise has lowered that count.
+        """
+        clipped = moments.clipped_rows
+        most_clipped = max(clipped.value, 0.0) + Z * clipped.error
+        figures = self._estimate_figures(total, moments.with_clipped_rows(most_clipped, clipped.error), scale)
+        return {"r2": figures["r2"], "rmse": figures["rmse"]}
+
     def _standardize(self, state: State, predictions: Floats, rows: Columns) -> tuple[Floats, Floats]:
         """Return the standardised predictions and outcomes. They are finite, whatever scale the parent sends."""
         centre, scale = state[TARGET]
@@ -223,17 +242,30 @@ def _list_r2_notes(figures: dict[str, Figure]) -> list[str]:
     return []
 
 
-def _withhold_hidden_squares(figures: dict[str, Figure], moments: ErrorMoments) -> dict[str, Figure]:
-    """Withhold the RMSE along with r² if noise hides the sums of squares, and name the range as the cause.
+def _describe_clipping(limit: float) -> str:
+    return (
+        f"Prediction errors, and the outcomes' distances from their median, were clipped at "
+        f"{format_significant(limit)}. If a few are far larger, the true figures lie outside their intervals: "
+        "r² is then usually lower, and the errors are higher."
+    )
 
-    Whether r² is given depends on other noise than the RMSE does, so this does not select for high estimates.
-    """
-    if figures["r2"] != TOO_FEW:
-        return figures
-    squares = moments.squared_errors
-    if squares.value > _CLEAR_SDS * squares.error:
-        return figures | {"r2": _WIDE_RANGE}
-    return figures | {"r2": _WIDE_RANGE, "rmse": _WIDE_RANGE}
+
+def _state_assumption(limit: float) -> str:
+    return f"The intervals assume that no error is far above the clipping limit of {format_significant(limit)}."
+
+
+def _judge_range(figures: dict[str, Figure], moments: ErrorMoments, distortion: Distortion, limit: float) -> Findings:
+    """Return the findings of a study whose limit covers the agreed range, which some rows may exceed nevertheless."""
+    is_exceeded = exceeds_range(moments)
+    if distortion in ("severe", "dominant") and figures["mean_error"] != TOO_FEW:
+        if is_exceeded:
+            return Findings(moments.rows, dict.fromkeys(_FIGURES, OUTSIDE_RANGE))
+        figures = figures | {"r2": HIDDEN_TAIL, "rmse": HIDDEN_TAIL}
+    if distortion != "negligible":
+        figures = allow_for_excess(figures, moments, limit)
+    clipping_matters = is_exceeded and distortion != "negligible"
+    note = _describe_clipping(limit) if clipping_matters else _state_assumption(limit)
+    return Findings(moments.rows, figures, notes=(*_list_r2_notes(figures), note))
 
 
 def _estimate_mean(

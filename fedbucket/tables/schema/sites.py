@@ -87,6 +87,11 @@ class Sites:
         return sources
 
     @property
+    def labels(self) -> list[str]:
+        """The files' names for messages, which leave out a common folder."""
+        return [self._label(detection) for detection in self.detections]
+
+    @property
     def is_large(self) -> bool:
         """Whether the files together are too large to hold in memory."""
         # `_detect_all` marks each file as large if their total is.

@@ -1,14 +1,22 @@
 """A private validation of a long-tailed outcome gives intervals that cover, or none."""
 
+from itertools import product
+
 import numpy as np
+import pandas as pd
 import pytest
 
 from benchmarks.tables.error_coverage import COST_RANGE, make_ranged_table, measure_coverage, simulate_costs
 from benchmarks.tables.r2_coverage import evaluate_r2
 from benchmarks.tables.validation import ALL, run_study
+from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.validation.file_checks import ExclusionCounts
+from fedbucket.learners.validation.outcomes import OUTSIDE_RANGE
+from fedbucket.learners.validation.proposal import ValidationRequest
+from fedbucket.learners.validation.values import TARGET, ValueSums
 from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.schema.sites import Sites
 
 
 @pytest.mark.parametrize("non_zero", [0.005, 0.1])
@@ -49,12 +57,50 @@ def test_r2_allows_for_outliers_that_are_predicted_well():
     assert np.mean([r2.high > exact for r2 in estimates if r2]) >= 0.9
 
 
-def test_a_range_that_misses_a_few_costs_gets_warnings():
-    table = make_ranged_table((0.0, 5000.0))
+@pytest.mark.parametrize(("non_zero", "high"), [(0.005, 2000.0), (0.02, 5000.0), (0.12, 12_000.0)])
+def test_a_range_that_misses_a_few_costs_gives_no_wrong_interval(non_zero, high):
     generator = np.random.default_rng(0)
-    sites = simulate_costs(6000, 0.005, generator)
-    assert " clipped at " in " ".join(run_study(table, sites, 2.0, generator)[ALL].notes)
-    counts = ExclusionCounts(table)
-    counts.add(Columns({"y": np.array([0.0, 5000, 5001]), "p": np.ones(3)}, np.ones(3)))
-    (remark,) = counts.list_remarks()
-    assert "outside the agreed range in 1 of" in remark.text
+    sites = simulate_costs(6000, non_zero, generator)
+    figures = measure_coverage(make_ranged_table((0.0, high)), sites, runs=40, generator=generator)
+    assert min(figure.get("coverage", 1) for figure in figures.values()) >= 0.9
+
+
+def test_costs_outside_the_range_withhold_the_figures_of_every_site():
+    generator = np.random.default_rng(0)
+    sites = simulate_costs(6000, 0.02, generator)
+    sites["without costs"] = simulate_costs(3000, 0, generator)["a"]
+    for part in run_study(make_ranged_table((0.0, 3000.0)), sites, 2.0, generator).values():
+        assert set(part.figures.values()) == {OUTSIDE_RANGE}
+
+
+def test_a_range_that_covers_the_costs_gets_no_warning():
+    generator = np.random.default_rng(0)
+    findings = run_study(make_ranged_table(COST_RANGE), simulate_costs(6000, 0.02, generator), 2.0, generator)[ALL]
+    assert isinstance(findings.figures["mae"], Estimate)
+    assert " clipped at " not in " ".join(findings.notes)
+
+
+@pytest.mark.parametrize("limit", [-1.0, 0.0, 1.0, 1e300])
+@pytest.mark.parametrize("scale", [-1.0, 0.0, 1.0, 1e300])
+def test_the_second_count_keeps_a_row_within_norm_one(limit, scale):
+    sums = ValueSums(make_ranged_table(COST_RANGE), is_noised=True)
+    state = sums.initial_state() | {"evaluation.threshold": np.array([limit]), TARGET: np.array([0.0, scale])}
+    for outcome, prediction in product([-1e308, 0.0, 1.0, 5.0, np.inf], repeat=2):
+        row = Columns({"y": np.array([outcome])}, np.ones(1))
+        assert np.linalg.norm(sums.measure(state, np.array([[prediction]]), row)) <= 1 + 1e-12
+
+
+@pytest.mark.parametrize(("largest", "is_warned"), [(5001, False), (9000, True)])
+def test_a_site_is_warned_of_outcomes_far_outside_the_range(largest, is_warned):
+    counts = ExclusionCounts(make_ranged_table((0.0, 5000.0)))
+    counts.add(Columns({"y": np.array([0.0, 5000, largest]), "p": np.ones(3)}, np.ones(3)))
+    assert any("outside the agreed range in 1 of" in text for _, text in counts.list_remarks()) == is_warned
+
+
+def test_new_names_the_files_with_mostly_zero_costs_once(tmp_path):
+    for name, rows in simulate_costs(3000, 0.05, np.random.default_rng(0)).items():
+        pd.DataFrame(rows.values).to_csv(tmp_path / f"{name}.csv", index=False)
+    sites = Sites(sorted(tmp_path.glob("*.csv")))
+    doubt = ValidationRequest(column="p").propose_from_files(sites, Scope("y")).doubtful["y"]
+    assert doubt.startswith("in a.csv, b.csv and c.csv is 0")
+    assert doubt.count("`range`") == 1
