@@ -15,6 +15,7 @@ _MIN_FACTOR = 1.5  # a mile has 1.6 kilometres
 # The factors of the values and of their spread may differ by this much. For body temperature in °F, they differ by 1.5.
 _SPREAD_TOLERANCE = 2.0
 _UNMISTAKABLE_FACTOR = 20  # between the values of two groups; from here on, their spreads are not compared
+_DIVERSITY_POWER = 1.5  # on a log scale, the gap must be this many times as wide as each group
 
 
 class CentralRange(NamedTuple):
@@ -57,8 +58,17 @@ def _differ_by_factor(lower: Sequence[CentralRange], upper: Sequence[CentralRang
         return False
     if larger >= _UNMISTAKABLE_FACTOR * smaller:
         return True
+    # If the sites of one group differ widely among themselves, as firms do in size, a gap is no surprise.
+    if larger / smaller < max(_measure_diversity(lower), _measure_diversity(upper)) ** _DIVERSITY_POWER:
+        return False
     narrower, wider = sorted([_measure_relative_spread(lower), _measure_relative_spread(upper)])
     return wider <= _SPREAD_TOLERANCE * narrower
+
+
+def _measure_diversity(group: Sequence[CentralRange]) -> float:
+    """Return the factor between a group's largest and smallest median, ignoring medians of 0."""
+    sizes = [abs(central.middle) for central in group if central.middle]
+    return max(sizes) / min(sizes)
 
 
 def _measure_relative_spread(group: Sequence[CentralRange]) -> float:

@@ -11,6 +11,7 @@ OTHER_UNITS = {
     "pounds": [(75, 12), (70, 11), (165, 26)],
     "fahrenheit": [(37, 0.6), (98.6, 1.1)],
     "metres at two sites": [(1.7, 0.1), (172, 9), (1.68, 0.1), (169, 10)],
+    "thousands at one of unequal firms": [(2, 0.4), (6, 1), (36, 7), (9000, 1800)],
     "negative": [(-5, 1), (-50, 10)],
 }
 REAL_DIFFERENCES = {
@@ -18,6 +19,7 @@ REAL_DIFFERENCES = {
     "a continuum": [(4, 0.5), (5.5, 0.6), (7, 0.8), (9, 1)],
     "children and the elderly": [(9, 4), (80, 6)],
     "overlapping neighbours": [(10, 2), (10, 2), (12, 5), (20, 4), (21, 4)],
+    "firms of all sizes": [(2, 0.4), (6, 1), (36, 7), (44, 9), (70, 14), (420, 80), (530, 100)],
     "around zero": [(-2, 0.5), (0.01, 0.5), (2, 0.5)],
 }
 
