@@ -16,6 +16,8 @@ Numeric inputs are unbounded, so a few clipped rows can bias their slopes withou
 that, the variances from the noise and from the tail are doubled for numeric terms.
 """
 
+from statistics import NormalDist
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -43,6 +45,7 @@ _NEAR_THRESHOLD = 0.62  # an event's score counts as clipped if it exceeds this 
 _MIN_INFORMATION = 0.5  # the smallest acceptable ratio of the measured information to the expected information
 _PRIOR_SD = 0.4  # the prior standard deviation of a coefficient of `Design.balanced_matrix`, for `_shrink`
 _CAUCHY_SCALE = 1.0  # the scale of that coefficient's Cauchy prior; chosen on public tables
+_CONFLICT_LEVEL = 0.05  # the significance level at which slopes contradict the normal prior
 _CAUCHY_ITERATIONS = 30
 
 
@@ -201,11 +204,10 @@ def _shrink(sums: ClippedSums, solution: Solution, slope_indices: NDArray[np.int
     table = sums.design.table
     dispersion = solution.dispersion if table.family == "gaussian" else 1.0
     error_covariance = covariance[np.ix_(slope_indices, slope_indices)]
-    if table.regression.prior == "cauchy":
-        slopes = solution.point[slope_indices]
+    slopes = solution.point[slope_indices]
+    prior_variances: Floats = np.full(len(slopes), _PRIOR_SD**2 * dispersion)
+    if table.regression.prior == "cauchy" and _has_strong_slope(slopes, error_covariance + np.diag(prior_variances)):
         prior_variances = _fit_cauchy_variances(slopes, error_covariance, _CAUCHY_SCALE**2 * dispersion)
-    else:
-        prior_variances = np.full(len(slope_indices), _PRIOR_SD**2 * dispersion)
     marginal_covariance = error_covariance + np.diag(prior_variances)
 
     point = solution.point.copy()
@@ -214,6 +216,16 @@ def _shrink(sums: ClippedSums, solution: Solution, slope_indices: NDArray[np.int
     point[slope_indices] += change
     point[sums.slopes :] -= solution.means[slope_indices] @ change
     return point
+
+
+def _has_strong_slope(slopes: Floats, marginal_covariance: Floats) -> bool:
+    """Return whether a slope is significantly larger than its error and the normal prior explain, given the others.
+
+    Without such evidence, a Cauchy prior would only leave more noise in weak slopes.
+    """
+    precision = np.linalg.pinv(marginal_covariance, hermitian=True)
+    critical_value = NormalDist().inv_cdf(1 - _CONFLICT_LEVEL / 2 / len(slopes))  # two-sided, with Bonferroni's bound
+    return bool(np.any((precision @ slopes) ** 2 > critical_value**2 * np.diag(precision)))
 
 
 def _fit_cauchy_variances(slopes: Floats, error_covariance: Floats, squared_scale: float) -> Floats:
