@@ -19,8 +19,8 @@ _MAX_DENSITY = 0.25  # codes use less than this share of the possible values in 
 _MAX_ROUND_SHARE = 0.7  # if a larger share of the values ends in 0, 5 or 9, they are probably prices or doses
 
 
-def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
-    """Return the numeric inputs whose name or values suggest codes, each with its most frequent value."""
+def find_numeric_codes(sites: Sites, table: Table) -> dict[str, str]:
+    """Return the numeric inputs whose name or values suggest codes, each with its most frequent level."""
     codes = {}
     for name, column in table.features.items():
         is_exposure = name in (table.exposure, table.exposure_column)  # of a regression, or of a prediction model
@@ -36,9 +36,19 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
         if len(rows_by_value) <= 2:  # two values give the same model as numbers and as categories
             continue
         if has_code_name or _look_like_codes(rows_by_value):
-            most_frequent, _ = rows_by_value.most_common(1)[0]
-            codes[name] = int(most_frequent)
+            codes[name] = _find_most_frequent_level(sites, name)
     return codes
+
+
+def _find_most_frequent_level(sites: Sites, name: str) -> str:
+    """Return a column's most frequent value, spelled as it would be in a category."""
+    rows_by_level = Counter[str]()
+    for texts, level_by_text in zip(sites.values(name), sites.spell_levels(name), strict=True):
+        for text, rows in texts.items():
+            rows_by_level[level_by_text[text]] += rows
+    del rows_by_level[""]  # missing values
+    level, _ = rows_by_level.most_common(1)[0]
+    return level
 
 
 def _look_like_codes(rows_by_value: Counter[float]) -> bool:

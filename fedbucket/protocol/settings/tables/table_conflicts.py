@@ -18,9 +18,12 @@ from fedbucket.protocol.settings.tables.cohort import MAX_GROUPS
 from fedbucket.protocol.settings.tables.columns import Category, Date, Numeric
 from fedbucket.protocol.settings.tables.models import MODELS, NEWEST_METHOD, REGRESSIONS, REPORTS, allows_section
 from fedbucket.protocol.settings.tables.pairs import find_pair_conflicts
+from fedbucket.wording import join_first_few
 
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
+
+_MAX_LISTED_LEVELS = 12
 
 
 def find_conflicts(table: Table) -> Iterator[str]:
@@ -56,7 +59,8 @@ def _category_conflicts(setting: str, column: Category) -> Iterator[str]:
     if len(set(column.levels)) < len(column.levels):
         yield f"{setting}.levels: expected every level once"
     if column.reference is not None and column.reference not in column.levels:
-        yield f"{setting}.reference: expected one of its levels, got {column.reference!r}"
+        levels = join_first_few([repr(level) for level in column.levels], _MAX_LISTED_LEVELS)
+        yield f"{setting}.reference: expected one of its levels, got {column.reference!r}: the levels are {levels}"
 
 
 def _numeric_conflicts(table: Table, setting: str, column: Numeric) -> Iterator[str]:
