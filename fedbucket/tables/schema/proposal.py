@@ -7,7 +7,7 @@ which `words` maps each distinct value to its number of rows. A category's value
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -139,50 +139,58 @@ def propose(
 
     counts = count_values(sites, target, person_column, requested)
     require_header_of_names(first_file, counts)  # raises only if the column names look like a row of data
-    target_counts = counts[target]
     input_counts = {name: value_counts for name, value_counts in counts.items() if name not in (target, person_column)}
-    target_column, target_is_count = _propose_target_column(
-        sites, target, target_counts, task, is_prediction=is_prediction
-    )
+    target_column, is_count = _propose_target_column(sites, target, counts[target], task, is_prediction=is_prediction)
     features, ignored = _propose_inputs(sites, input_counts, target, categories, requested)
 
     content = _build_section(model, target, target_column, features, input_counts)
     content["ignore"] = list(ignored)
     if person_column:
         content["person"] = person_column
+    proposal = _complete_levels(sites, content, counts, requested, is_prediction=is_prediction)
+
+    doubtful = _list_doubts(sites, input_counts, content["columns"])
+    if person is None and person_column is None:  # the search for a person column has chosen none
+        doubtful |= describe_repeated_identifiers(sites, list(ignored))
+    ignored = ignored | sites.partial  # `partial` has unusable columns, such as those that a file lacks
+    return replace(proposal, ignored=ignored, doubtful=doubtful, persons=persons, is_count=is_count)
+
+
+def _complete_levels(
+    sites: Sites,
+    content: dict[str, Any],
+    counts: dict[str, ValueCounts],
+    requested: Collection[str],
+    *,
+    is_prediction: bool,
+) -> SchemaProposal:
+    """Spell and order the levels in `content`, in place. Return its table, with the facts about those levels."""
+    target = content["target"]
     columns = content["columns"]
     counts = _respell_levels(sites, content, counts, requested)
     target_counts = counts[target]
-    features = {name: columns[name] for name in features}
+    features = {name: column for name, column in columns.items() if name != target}
     codes = _rank_codes(features, counts, requested)
     unranked_columns = {name: column for name, column in columns.items() if name not in codes}
     classes = columns[target].get("levels", ())
     _order_levels(sites, unranked_columns, target)
 
-    event = None
-    if is_prediction:
-        event = _find_unnamed_event(sites, target, classes, target_counts)
+    event = _find_unnamed_event(sites, target, classes, target_counts) if is_prediction else None
     if event is not None:
         # The model needs the event last. `event_first` records the move, so that outputs keep the original order.
         first_level = columns[target]["levels"][0]
         content["event_first"] = event == first_level
         columns[target]["levels"] = put_last(classes, event)
 
-    doubtful = _list_doubts(sites, input_counts, columns)
-    if person is None and person_column is None:  # the search for a person column has chosen none
-        doubtful |= describe_repeated_identifiers(sites, list(ignored))
     rare_levels, surplus_levels = _count_unused_levels(features, counts)
     return SchemaProposal(
-        table=validate(Table, content, str(first_file)),
-        ignored=ignored | sites.partial,  # `partial` has unusable columns, such as those that a file lacks
+        table=validate(Table, content, str(sites.files[0])),
+        ignored={},
         rare=_list_omitted_classes(classes, target_counts),
         unknown=target_counts.absent,
-        doubtful=doubtful,
         rare_levels=rare_levels,
-        persons=persons,
         codes=codes,
         surplus_levels=surplus_levels,
-        is_count=target_is_count,
         has_rare_event=event is not None,
     )
 
