@@ -139,9 +139,17 @@ class Design:
         """Return whether a term compares a site with the reference site."""
         return bool(term) and term[0].column == SITE
 
-    def is_site_level(self, term: Term) -> bool:
-        """Return whether a term reads a column that varies only between sites."""
-        return any(self.source(factor.column) in self.table.regression.site_level for factor in term)
+    def list_site_level(self, is_private: bool) -> list[str]:
+        """Return the columns that this model estimates by comparing sites. Their terms get no interval."""
+        section = self.table.regression
+        is_stratified = self.table.survival is not None and not is_private  # Cox's model
+        if self.sites or is_stratified:
+            return list(section.site_level)
+        return sorted({*section.site_level, *section.nearly_site_level})
+
+    def is_site_level(self, term: Term, is_private: bool) -> bool:
+        """Return whether a term reads a column of `list_site_level`."""
+        return any(self.source(factor.column) in self.list_site_level(is_private) for factor in term)
 
     def source(self, name: str) -> str:
         """Return the column that an input is computed from."""

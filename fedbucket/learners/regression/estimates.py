@@ -145,7 +145,7 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
         if code == Withheld.NOT_ESTIMABLE:  # an undetermined intercept, because a site added nothing to the fit
             continue
         withheld_reason = _REASONS_BY_STATUS.get(model.status) or _REASONS_BY_CODE.get(code)
-        if design.is_site_level(term) and code != Withheld.INSEPARABLE:
+        if design.is_site_level(term, model.is_noised) and code != Withheld.INSEPARABLE:
             withheld_reason = SITE_LEVEL
         has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
         yield _make_coefficient(design.name_term(term), value, error, withheld_reason, has_ratio)

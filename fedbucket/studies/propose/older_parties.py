@@ -61,6 +61,16 @@ def _use_last_output_as_event(content: dict[str, Any]) -> None:
         target.get("levels", []).reverse()
 
 
+def _drop_idle_site_level(content: dict[str, Any]) -> None:
+    """Remove `nearly_site_level` from a model that adjusts for site, unless it names the group of survival curves."""
+    table = content.get("table") or {}
+    section = table.get("glm") or table.get("survival") or {}
+    is_stratified = table.get("model") == "survival" and content["privacy"]["mechanism"] == "none"
+    is_adjusted = is_stratified or section.get("site_effects")
+    if is_adjusted and section.get("group") not in section.get("nearly_site_level", ()):
+        section.pop("nearly_site_level", None)
+
+
 OPTIONAL: Sequence[OptionalFeature] = (
     OptionalFeature("self-tuning", (SELF_TUNING,), consequence=FIXED_CLIPPING_BIAS),
     OptionalFeature("pairwise interactions", ("table.pairs",)),
@@ -68,6 +78,11 @@ OPTIONAL: Sequence[OptionalFeature] = (
     OptionalFeature("the floor of 0 for predictions", ("table.never_negative",)),
     OptionalFeature("the solver that converges with many classes", ("table.solver",)),
     OptionalFeature("the prior that keeps strong effects", ("table.glm.prior", "table.survival.prior")),
+    OptionalFeature(
+        "the list of inputs that vary mainly between sites",
+        ("table.glm.nearly_site_level", "table.survival.nearly_site_level"),
+        _drop_idle_site_level,
+    ),
     OptionalFeature("unclipped errors within the outcome's range", ("table.validation.version",)),
     OptionalFeature("the choice of the rarer class as the event", ("table.event_first",), _use_last_output_as_event),
     OptionalFeature(

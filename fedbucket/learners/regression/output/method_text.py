@@ -38,7 +38,7 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
         else:
             yield "The scores of extreme records were clipped, to bound their influence."
     yield _describe_intervals(table, is_private)
-    site_level = [names.phrase(name) for name in table.regression.site_level if name in table.features]
+    site_level = [names.phrase(name) for name in design.list_site_level(is_private) if name in table.features]
     if site_level:
         yield f"We give no interval or p value for {series(site_level)}, which could not be separated from site."
     if table.per_site:

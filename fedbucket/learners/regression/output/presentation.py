@@ -193,7 +193,7 @@ def _warn_of_site_level(terms: TermTable) -> Iterator[Notice]:
         sentence = f"No interval for {format_first_names(term_names)}."
         yield Notice("withheld", sentence, capitalize_first(SITE_LEVEL), _COMPARE_SITES)
     survival = terms.design.table.survival
-    if survival and survival.group and survival.group in survival.site_level:
+    if survival and survival.group and survival.group in (*survival.site_level, *survival.nearly_site_level):
         yield Notice(
             "narrow-intervals",
             f"The curves' intervals cannot show an effect of {terms.names.phrase(survival.group)}.",

@@ -41,7 +41,8 @@ def warn_of_withholding(settings: FederationSettings, sources: Mapping[str, Sour
         sites.append(design.at_site(rows, client))
     is_withheld = foresee_withheld(study, sites)
 
-    slopes = [term for term in design.terms[1:] if not design.is_site_effect(term) and not design.is_site_level(term)]
+    slopes = [term for term in design.terms[1:] if not design.is_site_effect(term)]
+    slopes = [term for term in slopes if not design.is_site_level(term, is_private=True)]
     main_slopes = [term for term in slopes if len(term) == 1 and term[0].column == design.main_input]
     for terms in (slopes, main_slopes):
         names = [design.name_term(term) for term in terms if is_withheld[design.terms.index(term)]]

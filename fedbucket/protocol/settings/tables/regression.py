@@ -7,7 +7,7 @@ client. A *draft* is a federation.toml whose study has not started yet.
 from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, Any, Final, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import LARGEST, Identifier, Magnitude, Text, absent_unless_used
@@ -59,12 +59,25 @@ class Regression(Document):
     """
     site_level: tuple[Text, ...] = Field((), exclude_if=lambda names: not names)
     """The columns that vary only between sites, such as a cluster trial's arm. Their terms get no interval."""
+    nearly_site_level: tuple[Text, ...] = Field((), exclude_if=lambda names: not names)
+    """The columns that vary mainly between sites. Their terms get an interval only if the model adjusts for site."""
     prior: Literal["normal", "cauchy"] = Field("normal", exclude_if=lambda prior: prior == "normal")
     """The prior by which a private fit shrinks a slope without an interval. "normal" is kept for started studies."""
     robust: bool = Field(default=False, exclude_if=lambda robust: not robust)
     """Whether an exact fit has sandwich standard errors. A private fit always has them."""
     ridge: Ridge = 0.0
     """λ: λ/2 times the squared coefficients is subtracted from the log-likelihood, with numbers standardised."""
+
+    @field_validator("site_effects", mode="before")
+    @classmethod
+    def _read_site_effects(cls, value: object) -> object:
+        if value is False:
+            return ()
+        if isinstance(value, list | tuple):
+            return tuple(value)
+        if value != AUTO:
+            raise ValueError('expected "auto", false, or a list of all sites\' ids')
+        return value
 
     def contradictions(self) -> Iterator[str]:
         """Yield the conflicts within the section, each starting with the name of its setting."""

@@ -137,9 +137,10 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
 
 
 def _find_unknown_site_level(table: Table, section: Regression, model: str) -> Iterator[str]:
-    for name in section.site_level:
-        if name not in table.columns:
-            yield f"table.{model}.site_level: expected names of [table.columns], got {name!r}"
+    for setting, names in (("site_level", section.site_level), ("nearly_site_level", section.nearly_site_level)):
+        for name in names:
+            if name not in table.columns:
+                yield f"table.{model}.{setting}: expected names of [table.columns], got {name!r}"
 
 
 def _find_per_site_conflicts(section: Regression, inputs: set[str], model: str) -> Iterator[str]:

@@ -1,8 +1,10 @@
 """Regressions across sites: adjustment for site, per-site estimates, the headline effect, and notices of exclusions."""
 
 import json
+import re
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -16,6 +18,7 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.planning.proposal import RegressionRequest
+from fedbucket.learners.regression.planning.specification import change_section
 from fedbucket.local.simulator import Simulator
 from fedbucket.protocol.consortium.heartbeats import Presence
 from fedbucket.protocol.consortium.liveness import Liveness
@@ -395,6 +398,33 @@ def test_a_derived_study_keeps_the_site_level_inputs():
 def test_an_unadjusted_result_states_its_assumption():
     result = fit(prepare(simulate(200), **GLM, site_effects=False, private=False))
     assert "varies within sites" in read_notices(result, "not-adjusted-for-site")
+
+
+@pytest.mark.parametrize("codes", [["250.1", "401.9", "38.2"], ["250.10", "250.1", "401.9"], ["007", "120", "033"]])
+def test_the_advised_reference_is_a_level(codes):
+    frame = simulate(200).assign(code=np.resize([codes[0], *codes], 600))
+    frame.loc[::7, "code"] = np.resize([f"{500 + 7 * index}" for index in range(12)], 86)
+    advice = re.search(r"--reference (code=[\d.]*\d)", read_notices(prepare(frame, inputs=["code"]), "doubtful-column"))
+    table = prepare(frame, inputs=["code"], references=[advice[1]]).settings.table
+    assert table.columns["code"].reference == codes[0]
+    with pytest.raises(RequestError, match=f"the levels are .*'{codes[0]}'"):
+        prepare(frame, inputs=["code"], references=["code=250"])
+
+
+def test_site_effects_can_be_set_to_false():
+    table = prepare(simulate(200), **GLM, site_effects=True).settings.table
+    assert change_section(table, site_effects=False).glm.site_effects == ()
+    with pytest.raises(RequestError, match='expected "auto", false'):
+        change_section(table, site_effects="no")
+
+
+def test_weak_effects_without_an_interval_keep_the_normal_prior():
+    prepared = prepare(simulate_marker(0, rows=200), inputs=["marker", "ward", "treated", "age"])
+    table = change_section(prepared.settings.table, prior="normal")
+    normal = SimpleNamespace(settings=prepared.settings.model_copy(update={"table": table}))
+    coefficients = read_data(fit(prepared), "coefficients")
+    assert coefficients.low.isna().any()
+    assert coefficients.estimate.equals(read_data(fit(normal), "coefficients").estimate)
 
 
 def simulate_marker(strength, rows=450):
