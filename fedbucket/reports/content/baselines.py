@@ -181,19 +181,26 @@ def _describe_significant_gains(run: RunFacts, name: str) -> Iterator[str]:
 
 
 def _describe_personalized_losers(run: RunFacts, name: str) -> Iterator[str]:
-    """Yield a sentence on what personalising achieves at the sites whose own model beats the federated one."""
-    losses = {client: gain for client, gain in gains_of(run.by_client, name).items() if gain.gain < 0}
-    significant = [client for client, loss in losses.items() if loss.high is not None and loss.high < 0]
-    losers = significant or list(losses)  # losses by chance would dilute the mean
-    clients = [client for client in run.by_client if client.client in losers and name in client.personalized_gains]
-    if not clients:
-        return
+    """Describe what personalising achieves at the site that loses most, and on average at the other losing sites."""
+    losses = {client: gain.gain for client, gain in gains_of(run.by_client, name).items() if gain.gain < 0}
+    losers = [
+        client.client for client in run.by_client if client.client in losses and name in client.personalized_gains
+    ]
+    losers.sort(key=lambda client: losses[client])
+    if losers:
+        yield _describe_personalizing(run, name, losers[:1])
+    if len(losers) > 1:
+        yield _describe_personalizing(run, name, losers[1:])
+
+
+def _describe_personalizing(run: RunFacts, name: str, losers: list[str]) -> str:
+    clients = [client for client in run.by_client if client.client in losers]
     means = average_sites(replace(run, by_client=tuple(clients)), name)
     federated = metric(name, means["federated"])
     personalized = metric(name, means["personalized"])
     local = metric(name, means.get(BEST_ALONE, means["alone"]))
-    where = clients[0].client if len(clients) == 1 else f"{len(clients)} losing sites"
-    yield f"At {where}, personalising takes the {label(name)} from {federated} to {personalized} (local: {local})."
+    where = clients[0].client if len(clients) == 1 else f"{len(clients)} other losing sites"
+    return f"At {where}, personalising takes the {label(name)} from {federated} to {personalized} (local: {local})."
 
 
 def _answer_from_leading_metric(run: RunFacts) -> Answer | None:
