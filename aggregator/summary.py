@@ -38,11 +38,7 @@ def summarise(
     if too_long:
         void_because = "norm"
     void = cohort.void or void_because is not None  # `cohort.void`: the round ended without a quorum
-    void_rounds = 0
-    forgiven_rounds = 0  # the void rounds that do not count towards `VOID_ROUNDS`
-    if void:
-        void_rounds = before.void_rounds + 1 if before else 1
-        forgiven_rounds = _count_forgiven(before, outcome)
+    void_rounds, forgiven_rounds = _count_void_rounds(before, outcome) if void else (0, 0)
 
     metrics = _mean_metrics(cohort)
     stop_metric = None if void or not takes_step else metrics.get(settings.stop.metric)
@@ -78,6 +74,12 @@ def summarise(
         void_because=void_because,
         finished=ending,
     )
+
+
+def _count_void_rounds(previous_summary: Summary | None, outcome: Outcome | None) -> tuple[int, int]:
+    """Return the number of consecutive void rounds up to this void one, and how many of them are forgiven."""
+    void_rounds = previous_summary.void_rounds + 1 if previous_summary else 1
+    return void_rounds, _count_forgiven(previous_summary, outcome)
 
 
 def _count_forgiven(previous_summary: Summary | None, outcome: Outcome | None) -> int:

@@ -8,6 +8,7 @@ import pytest
 from sklearn.metrics import r2_score, roc_auc_score
 
 import fedbucket
+from fedbucket.learners.results.comparison import Gain
 from fedbucket.local.simulator import Simulator
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -63,6 +64,14 @@ def test_a_losing_site_learns_what_personalising_achieves():
     before, after = re.search(r"personalising takes the AUC from (\S+) to (\S+)", repr(result)).groups()
     assert float(before) < 0.6
     assert float(after) > 0.72
+
+
+def test_a_large_loss_does_not_hide_another_losing_site(monkeypatch):
+    gains = {"hill": (0.1, 0.05, 0.15), "lake": (-0.01, -0.05, 0.03), "port": (-0.3, -0.4, -0.2)}
+    by_site = {site: Gain(gain=gain, low=low, high=high) for site, (gain, low, high) in gains.items()}
+    monkeypatch.setattr("fedbucket.reports.content.baselines.gains_of", lambda *_: by_site)
+    result = run(simulate(slopes=(1, 1, 1)).iloc[::3], baselines=True)
+    assert re.findall(r"At\s(\w+),\spersonalising", repr(result)) == ["port", "lake"]
 
 
 @pytest.mark.parametrize("model", ["additive", "glm"])

@@ -233,6 +233,18 @@ def test_range_over_sites_has_a_caveat_if_the_intervals_overlap(bias, has_caveat
     assert mentions_overlap == has_caveat
 
 
+def test_range_over_sites_counts_the_sites_that_have_the_figure(generator):
+    table = TABLES["values"]()
+    results = run_study(table, sites_of("values", 200, 200), NO_PRIVACY, generator)
+    overall = results.pop(ALL)
+    results["small"] = overall._replace(figures={**overall.figures, "r2": "the reason"})
+    summary = ValidationResults(overall, results, groups={}, unit="rows", notes=()).to_fields()
+    settings = table_settings(rounds=1, table=table.model_dump(mode="json", exclude_unset=True))
+    r2_range, mean_error_range = present_validation(settings, summary).context
+    assert "2 of 3 sites" in r2_range
+    assert "of 3 sites" not in mean_error_range
+
+
 def test_private_rmse_interval_starts_no_lower_than_that_of_the_mae(generator):
     """The true RMSE is never below the MAE, so the lower end of its interval is raised to that of the MAE."""
     sites = sites_of("values", 1000, 1000)
