@@ -23,7 +23,7 @@ from fedbucket.learners.proposals.schema import find_column, retarget, with_even
 from fedbucket.learners.proposals.unsupported import require_no_formula
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.output.notes import METHOD_NAMES
-from fedbucket.learners.regression.planning import drafts, file_survey, site_adjustment, time_grid
+from fedbucket.learners.regression.planning import drafts, file_survey, site_adjustment, time_grid, within_sites
 from fedbucket.learners.regression.planning.forecast import measure_event_rate
 from fedbucket.learners.regression.planning.options import OPTIONS
 from fedbucket.learners.regression.planning.references import choose_references
@@ -134,7 +134,8 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
             table = choose_references(table)
         if schema.is_regression:
             site_level = [name for name in schema.regression.site_level if name in table.columns]
-            table = change_section(table, site_level=site_level)
+            nearly_site_level = [name for name in schema.regression.nearly_site_level if name in table.columns]
+            table = change_section(table, site_level=site_level, nearly_site_level=nearly_site_level)
 
         if table.survival is not None:
             unit = _find_unit(table, scope.units.get(table.survival.time))
@@ -340,13 +341,17 @@ def _adjust_for_site(
     site_level = set() if is_found_by_fit else set(inseparable)
     if table.survival and site_adjustment.has_site_level_groups(table, rows_by_site):
         site_level.add(str(table.survival.group))
-    table = change_section(table, site_level=sorted(site_level))
+    nearly_site_level = within_sites.find_nearly_site_level(table, rows_by_site) - site_level
+    table = change_section(table, site_level=sorted(site_level), nearly_site_level=sorted(nearly_site_level))
     # A single file cannot show what is constant within sites.
     cannot_check = request.site_effects and len(rows_by_site) == 1
     may_be_inseparable = inseparable or cannot_check
     # `WITHHOLDING_VERSION` gives no estimate for an inseparable input, instead of failing.
     if may_be_inseparable and is_found_by_fit:
         table = change_section(table, version=WITHHOLDING_VERSION)
+    is_unadjusted = not must_adjust and (inseparable or request.site_effects is False)
+    if is_unadjusted and not table.has_only_curves:
+        inseparable = sorted({*inseparable, *nearly_site_level})
     if not inseparable:
         return _propose_site_effects(table, request), []
     return table, [site_adjustment.warn_of_inseparable(inseparable, must_adjust)]

@@ -384,6 +384,35 @@ def test_a_site_level_input_has_no_interval(fields, private, site_effects):
     assert str(result.answer).startswith("No ")
 
 
+def simulate_blurred_trial(blur):
+    """Return a cluster trial whose arm is not quite constant within sites."""
+    frame = simulate_cluster_trial(600)
+    if blur == "jitter":
+        return frame.assign(treated=frame.treated + np.random.default_rng(0).normal(0, 0.05, len(frame)).round(2))
+    level, step = {"few unsure": ("unsure", 20), "many unsure": ("unsure", 2), "crossover": ("b", 50)}[blur]
+    frame["treated"] = frame.treated.map({0: "a", 1: "b"})
+    frame.loc[::step, "treated"] = level
+    return frame
+
+
+@pytest.mark.parametrize("private", [False, True])
+@pytest.mark.parametrize("blur", ["few unsure", "many unsure", "crossover", "jitter"])
+def test_a_nearly_site_level_input_has_no_unadjusted_interval(blur, private):
+    prepared = prepare(simulate_blurred_trial(blur), **GLM, private=private, site_effects=False)
+    assert "'treated' cannot be separated" in read_notices(prepared, "site-confounding")
+    coefficients = read_data(fit(prepared), "coefficients")
+    assert coefficients.filter(like="treated", axis=0).p_value.isna().all()
+    assert coefficients.p_value.notna()["age"]
+
+
+def test_a_nearly_site_level_input_loses_its_interval_with_the_site_effects():
+    adjusted = prepare(simulate_blurred_trial("jitter"), **GLM, private=False)
+    assert read_data(fit(adjusted), "coefficients").p_value.notna()["treated"]
+    table = change_section(adjusted.settings.table, site_effects=False)
+    unadjusted = SimpleNamespace(settings=adjusted.settings.model_copy(update={"table": table}))
+    assert read_data(fit(unadjusted), "coefficients").p_value.isna()["treated"]
+
+
 def test_curves_of_whole_sites_get_a_warning():
     result = fit(prepare(simulate_cluster_trial(200), time="days", event="died", group="treated", inputs=[""]))
     assert "whole sites" in read_notices(result, "narrow-intervals")
