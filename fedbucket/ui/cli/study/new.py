@@ -50,7 +50,11 @@ _MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.options, _FL
 _DATA = [
     # A click option takes a fixed number of values, so the tables after the first arrive as the argument `others`.
     click.Option(
-        ["--from", "first"], type=TABLE, metavar="TABLE…", help="Files, folders or bucket URLs, one per site."
+        ["--from", "first"],
+        type=TABLE,
+        multiple=True,
+        metavar="TABLE…",
+        help="Files, folders or bucket URLs, one per site.",
     ),
     click.Option(
         ["--site-column"], metavar="COLUMN", help="Divide one table by the column that names each row's site."
@@ -198,7 +202,7 @@ def command(
     path: Path,
     cards: Path | None,
     template: str | None,
-    first: Path | str | None,
+    first: tuple[Path | str, ...],
     others: tuple[Path | str, ...],
     target: str | None,
     model: str | None = None,
@@ -235,7 +239,7 @@ def command(
 
     # `naming_flags` rewords an error about a request's field, such as `columns`, to name its flag, --input.
     with plain_errors(), study_kind.naming_flags(), show_reading(sys.stderr):
-        if first is not None:
+        if first:
             scope = Scope(
                 target=target,
                 person=person,
@@ -246,7 +250,7 @@ def command(
                 noun=noun,
                 task=task,
             )
-            tables = _choose_tables([first, *others], site_column, sites)
+            tables = _choose_tables([*first, *others], site_column, sites)
             request = study_kind.build_request(scope, find_fitted_model)
             study_request = StudyRequest(analysis=request, scope=scope, masked=masked)
             prepared = prepare_study(FromFiles(path, tables, epsilon, study_options), study_request)
@@ -277,7 +281,7 @@ def _check_privacy_options(epsilon: float | None, no_privacy: bool) -> None:
 
 def _check_source_options(values: dict[str, Any], needs_tables: bool) -> None:
     """Raise UsageError for an option that does not suit the study's source: --from, --template or --deployed."""
-    has_tables = values["first"] is not None
+    has_tables = bool(values["first"])
     has_cards = values["cards"] is not None
     if sum([has_tables, has_cards, values["template"] is not None]) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")

@@ -56,7 +56,7 @@ _PER_EXAMPLE_OPTIONS = ("mechanism", "sampling_probability")
 
 def read_study_options(values: Mapping[str, Any]) -> StudyOptions:
     """Return the shared options among a command's values; raises UsageError for one that would have no effect."""
-    has_tables = values["first"] is not None
+    has_tables = bool(values["first"])
     is_private = not values["no_privacy"] if has_tables else values["epsilon"] is not None
     unit = values["protect"] or ("example" if values["weights"] is None else "client")
     for name in ("protect", "clip_norm", *_PER_EXAMPLE_OPTIONS):

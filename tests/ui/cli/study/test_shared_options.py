@@ -118,3 +118,8 @@ def test_a_plain_task_can_be_protected_afterwards():
     protected = protect_task(read_texts(Path("plain/study")), 4.0, PRIVATE_WITHOUT_TEMPLATE, public_keys={})
     assert protected["federation.toml"] == read_texts(Path("private/study"), epsilon=4.0)["federation.toml"]
     assert "max_epsilon = 4.0" in protected["clients/hospital-a.toml"]
+
+
+def test_a_repeated_from_keeps_every_table():
+    create("--from a.csv --from b.csv c.csv --target outcome")
+    assert list(read_federation(Path("study/federation.toml")).roster) == ["a", "b", "c"]
