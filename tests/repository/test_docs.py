@@ -21,6 +21,7 @@ from urllib.parse import unquote
 import click
 import numpy as np
 import pytest
+from pydantic import TypeAdapter
 from pydantic_core import PydanticUndefined
 
 from fedbucket.aggregator import rounds as parent_rounds
@@ -530,21 +531,21 @@ ALL_SETTINGS = [
 
 
 def documented_settings(heading: str) -> dict[str, list[str]]:
-    """Return [default, meaning] for each setting that a section documents.
+    """Return [default, type, meaning] for each setting that a section documents.
 
     A setting is documented in a list item, in the heading ("… with name = value"), or by a link to another section
     ("takes `name` as in …").
     """
     text = section(SETTINGS, heading)
-    # An item looks like "- `momentum` (`0.0`): SGD momentum".
+    # An item looks like "- `momentum` (number, `0.0`): SGD momentum".
     setting_name = r"`(\w+)`"
-    optional_default = r"(?: \((required|`.*?`)\))?"
-    items = re.findall(rf"^- {setting_name}{optional_default}: (.*)$", text, re.MULTILINE)
-    rows = {name: [shown_default or "none", meaning] for name, shown_default, meaning in items}
+    type_and_default = r"\(([a-z ]+)(?:, (required|`.*?`))?\)"
+    items = re.findall(rf"^- {setting_name} {type_and_default}: (.*)$", text, re.MULTILINE)
+    rows = {name: [shown_default or "none", type_, meaning] for name, type_, shown_default, meaning in items}
     variant = re.search(r" with (\w+) = (.*)", heading)
     if variant:
         tag_name, tag_values = variant.groups()
-        rows.setdefault(tag_name, ["required", tag_values])
+        rows.setdefault(tag_name, ["required", "string", tag_values])
     name_list = r"(`[^.]*`)"  # such as "`epsilon` and `delta`"
     section_link = r"\[.*?\]\(#([\w-]+)\)"  # such as "[FedAvg](#strategy-with-name--fedavg)"
     for names, target in re.findall(rf"takes {name_list}\s+as in {section_link}", text):
@@ -567,6 +568,20 @@ def test_reference_lists_each_allowed_value(heading: str, kind: type[Document]) 
     for name, row in documented_settings(heading).items():
         allowed = literal_values(kind.model_fields[name].annotation)
         assert not [word for word in allowed if json.dumps(word) not in " ".join(row)], name
+
+
+@pytest.mark.parametrize(("heading", "kind"), ALL_SETTINGS, ids=[heading for heading, _ in ALL_SETTINGS])
+def test_reference_gives_each_type(heading: str, kind: type[Document]) -> None:
+    for name, (_, documented_type, _) in documented_settings(heading).items():
+        assert documented_type == type_name(kind.model_fields[name]), name
+
+
+def type_name(field: Any) -> str:
+    """Return a field's type as the reference writes it, such as "number or date"."""
+    schema = TypeAdapter(field.annotation).json_schema()
+    toml_names = {"array": "list", "object": "table"}
+    names = [choice.get("format", choice["type"]) for choice in schema.get("anyOf", [schema])]
+    return " or ".join(toml_names.get(name, name) for name in names if name != "null")
 
 
 def default(field: Any) -> str:
