@@ -147,7 +147,7 @@ def run(
             in a notebook. Task files run in parallel processes.
         out: the run's folder; runs/NAME if None.
         changes: settings to override, by path, such as `{"train.learning_rate": 0.1}`.
-        init: a safetensors file to start from, in place of the task's initial weights.
+        init: a safetensors file to start from, instead of the task's initial weights.
         baselines: also train local-only and pooled models, for comparison.
         simulate: keep the buckets in memory, and write only the results.
         quiet: print only warnings.
