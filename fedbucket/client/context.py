@@ -76,7 +76,7 @@ class Client:
         erasable_state: `state`, if the client may delete its working files there; None in cloud functions and jobs.
         has_external_weights: whether `learn` returns weights from the user's own training loop. If True, the client
             trains only for federations with `trainer = "external"`. If False, it trains only for the others.
-        downloaded_model: the round's global model, if the caller has read it already.
+        downloaded_model: the round's global model, if the caller has already read it and checked its digest.
         on_release: called after this process has stored a round's update (its release) in private state. It is not
             called if another process stored the update first.
         contents: a cache of the small objects that this instance has read or written.

@@ -14,6 +14,7 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.attempts import attempting
 from fedbucket.client.checkpoints import Checkpoints
 from fedbucket.client.context import Client
+from fedbucket.client.heap import trim_heap
 from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.forecast import describe_shortfall
 from fedbucket.client.ledger.holdout_rules import note_disjoint_sets
@@ -124,6 +125,7 @@ def compute_release(
         log.error("BudgetExceeded: %s skips round %d of %s: %s", client.settings.id, round_, settings.name, error)
         return store_withdrawal(client, settings.name, round_)
 
+    del model, learned  # free their memory before the release is read back
     if account is None:
         record_without_dp(client.state, client.settings.dataset, settings)
     release, data = _store_release(client, keys.Release(settings.name, round_), update)
@@ -144,6 +146,14 @@ def _open_account(client: Client, settings: FederationSettings, round_: int) -> 
 
 
 @dataclass(frozen=True)
+class _Model:
+    """A global model's file, and its digest."""
+
+    content: bytes
+    sha256: str
+
+
+@dataclass(frozen=True)
 class _Training:
     """The steps from a round's global model to the client's update.
 
@@ -160,7 +170,7 @@ class _Training:
     account: RoundAccount | None
     table_sha256: str
 
-    def run(self, model_sha256: str | None, started_at: float, *, began_earlier: bool) -> tuple[bytes, Learned]:
+    def run(self, model_sha256: str | None, started_at: float, *, began_earlier: bool) -> tuple[_Model, Learned]:
         """Read the global model and train it. Return that model and the result, which must not leave the client yet."""
         client = self.client
         if self.account:
@@ -176,25 +186,27 @@ class _Training:
             mechanism = None
             is_first = self.round == 0
 
-        model = client.downloaded_model or _read_model(self.parent, self.settings.name, self.round, model_sha256)
+        model = self._read_model(model_sha256)
         if mechanism:
-            mechanism.refuse_impossible_release(layout.load(model))
+            mechanism.refuse_impossible_release(layout.load(model.content))
         if self.settings.protects_examples and not self.settings.uses_sums:
-            read_clipping(self.settings, layout.layout_of(model))  # refuses an unsafe one before any example is read
+            read_clipping(self.settings, layout.layout_of(model.content))  # refuses an unsafe one before training
 
         with attempting(client.state, self.settings.name, self.round, client.time_limit):
             assignment = Assignment(
                 agreement=self.agreement,
                 settings=self.settings,
                 round=self.round,
-                model=model,
+                model=model.content,
                 mechanism=mechanism,
                 checkpointer=self._open_checkpoints(model, started_at),
                 is_first=is_first,
                 began_earlier=began_earlier,
                 client=client.settings,
             )
-            return model, client.learn(assignment)
+            learned = client.learn(assignment)
+        trim_heap(len(model.content))
+        return model, learned
 
     def require_still_valid(self) -> None:
         """Raise RoundClosed if the round closed during training, or TableChanged if the study's table changed.
@@ -207,7 +219,7 @@ class _Training:
             final_table_sha256 = self.client.study.freeze_table()
             _require_same_table(self.settings, self.table_sha256, final_table_sha256)
 
-    def charge_and_protect(self, model: bytes, learned: Learned) -> bytes:
+    def charge_and_protect(self, model: _Model, learned: Learned) -> bytes:
         """Return the update's file with the noise and masks that the settings require. With DP, charge the round."""
         client = self.client
         if self.account and self.account.mechanism.held_out:  # an evaluation round, on the held-out rows
@@ -216,16 +228,37 @@ class _Training:
             note_disjoint_sets(client.state, client.settings.dataset, self.settings)
         masks = _make_masker(client, self.agreement, self.settings, self.round, model)
         return update_file(
-            client.settings.id, client.normals, self.account, self.settings.name, self.round, model, learned, masks
+            client.settings.id,
+            client.normals,
+            self.account,
+            self.settings.name,
+            self.round,
+            model.content,
+            learned,
+            masks,
+            model.sha256,
         )
 
-    def _open_checkpoints(self, model: bytes, started_at: float) -> Checkpoints:
+    def _read_model(self, expected_sha256: str | None) -> _Model:
+        downloaded = self.client.downloaded_model
+        if downloaded:
+            return _Model(downloaded, expected_sha256 or sha256(downloaded))
+        key = str(keys.Model(self.settings.name, self.round))
+        content = self.parent.read(key, limit=ANY_SIZE)
+        digest = sha256(content)
+        if expected_sha256 is not None and digest != expected_sha256:
+            raise DifferentContent(
+                f"{key} in {self.parent.url} has SHA-256 {digest}, the ticket names {expected_sha256}"
+            )
+        return _Model(content, digest)
+
+    def _open_checkpoints(self, model: _Model, started_at: float) -> Checkpoints:
         """Return the round's checkpoints. A checkpoint is resumed only on the table from which it was saved."""
         client = self.client
         settings = self.settings
 
         def identify() -> dict[str, str]:
-            identity = {"client": client.settings.id, "settings_sha256": settings.sha256, "model_sha256": sha256(model)}
+            identity = {"client": client.settings.id, "settings_sha256": settings.sha256, "model_sha256": model.sha256}
             if self.table_sha256:
                 identity["table_sha256"] = self.table_sha256
             return identity
@@ -265,22 +298,14 @@ def _warn_of_shortfall(client: Client, settings: FederationSettings, round_: int
 
 
 def _make_masker(
-    client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model: bytes
+    client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model: _Model
 ) -> Masks | None:
     """Return the function that masks the update; None without secure aggregation."""
     if settings.secure_aggregation is None:
         return None
     from fedbucket.client.masking.unmasking import masks_of  # imported lazily: needs the extra "secure"
 
-    return masks_of(client, agreement, settings, round_, model)
-
-
-def _read_model(parent: Store, federation: str, round_: int, model_sha256: str | None) -> bytes:
-    key = str(keys.Model(federation, round_))
-    model = parent.read(key, limit=ANY_SIZE)
-    if model_sha256 is not None and sha256(model) != model_sha256:
-        raise DifferentContent(f"{key} in {parent.url} has SHA-256 {sha256(model)}, the ticket names {model_sha256}")
-    return model
+    return masks_of(client, agreement, settings, round_, model.content, model.sha256)
 
 
 def _store_release(client: Client, release: keys.Release, data: bytes) -> tuple[keys.Release, bytes]:

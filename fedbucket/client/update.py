@@ -28,7 +28,8 @@ class Learned:
 
     Attributes:
         difference: u = local − global by tensor, float64, in the model's shapes. Omitted tensors are unchanged.
-            With self-tuning, it also has the round's statistics (`protocol.clipping`).
+            With self-tuning, it also has the round's statistics (`protocol.clipping`). If it is `Disposable`, the
+            release uses it up.
         metrics: the global model's metrics on the client's validation split; empty unless they are shared without
             noise.
         correct: the number of validation examples that the global model predicts correctly; None unless it is shared
@@ -58,6 +59,7 @@ def update_file(
     model: bytes,
     learned: Learned,
     masks: Masks | None = None,
+    model_sha256: str | None = None,
 ) -> bytes:
     """Return the weight file to upload. With DP, first charge the round and then add noise to the difference.
 
@@ -65,6 +67,7 @@ def update_file(
         normals: standard normals for the noise.
         account: charges the round before any noise is drawn; None without DP.
         masks: builds the masked file; None without secure aggregation.
+        model_sha256: the digest of `model`, if it is already known.
 
     Raises:
         BudgetExceeded, LedgerError: the round could not be charged.
@@ -73,7 +76,7 @@ def update_file(
     metrics = learned.metrics
     difference = learned.difference
     if account is not None:
-        metadata[ENTRY] = account.charge(sha256(model))
+        metadata[ENTRY] = account.charge(model_sha256 or sha256(model))
         # Both methods return the noised difference and its privacy statement. Under secure aggregation, the parent
         # sees only the clients' total, so `release_share` may add just this client's share of the noise.
         if masks is not None:

@@ -35,9 +35,16 @@ class Unmasked(Document):
     cohort_sha256: Sha256
 
 
-def masks_of(client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model: bytes) -> Masks:
+def masks_of(
+    client: Client,
+    agreement: Agreement,
+    settings: FederationSettings,
+    round_: int,
+    model: bytes,
+    model_sha256: str | None = None,
+) -> Masks:
     """Return the function that masks the client's update; raises ConsentRefused if its key is not the agreed one."""
-    party = _make_party(client, agreement, settings, round_, sha256(model))
+    party = _make_party(client, agreement, settings, round_, model_sha256 or sha256(model))
     _open_ledger(client, settings)  # created before any release, so that a missing ledger later means lost state
     return partial(masked_file, party, client.random_bytes)
 

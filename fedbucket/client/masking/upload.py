@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.masking.party import Party
+from fedbucket.client.threads import for_each_span
 from fedbucket.protocol.clipping import list_uploaded_tensors
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.kinds import planned_round
@@ -56,7 +57,7 @@ def masked_file(
     roster = party.settings.roster
 
     own_secret = int.from_bytes(random_bytes(SECRET_BYTES))
-    add_mask(words, OWN, own_secret, first=0, sign=1)  # in place; `first` is the offset of `words` in the update
+    _add_whole_mask(words, OWN, own_secret, sign=1)
     secrets = [own_secret]
     own_index = roster.index(party.client)
     for index, client in enumerate(roster):
@@ -65,7 +66,7 @@ def masked_file(
             continue
         pair_secret = party.pair_secret(client)
         sign = 1 if own_index < index else -1  # the other client uses the opposite sign, so the two masks cancel
-        add_mask(words, PAIR, pair_secret, first=0, sign=sign)
+        _add_whole_mask(words, PAIR, pair_secret, sign)
         secrets.append(pair_secret)
 
     rows, commitments = deal_shares(party, secrets, random_bytes)
@@ -80,6 +81,11 @@ def masked_file(
         "sealed": np.frombuffer(b"".join(sealed_rows), np.uint8).reshape(len(roster), -1),
     }
     return layout.dump(tensors, {**metadata, BODY: body_sha256})
+
+
+def _add_whole_mask(words: Words, kind: bytes, secret: int, sign: int) -> None:
+    """Add a mask to all words, in place. Each span takes the part of the mask at its own offset."""
+    for_each_span(lambda span: add_mask(words[span], kind, secret, first=span.start, sign=sign), len(words))
 
 
 def _encode_update(party: Party, difference: Mapping[str, NDArray[np.float64]], model: bytes) -> Words:

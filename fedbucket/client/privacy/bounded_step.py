@@ -9,6 +9,7 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.client.privacy.disposable import take_tensors
 from fedbucket.client.privacy.secret_slots import rounding_margin
 from fedbucket.protocol.clipping import (
     BIN_EXPONENTS,
@@ -46,22 +47,26 @@ def build_step(sums: Mapping[str, Values], clipping: Clipping, rate: float, slot
     """Return the update by tensor. One example adds a vector of norm at most `rate` times `privacy.clip_norm`.
 
     Args:
-        sums: the sums of the clipped gradients by tensor and, with self-tuning, the tally.
+        sums: the sums of the clipped gradients by tensor and, with self-tuning, the tally. A `Disposable` is used up.
         rate: the learning rate, divided by the expected number of examples.
         slots: the number of slots in the sum, which bounds its rounding error.
     """
+    step = dict(take_tensors(sums))
     if clipping.phase is None:
-        return {name: -rate * total for name, total in sums.items()}
+        for total in step.values():
+            total *= -rate
+        return step
 
     rate *= 1 - rounding_margin(slots, TALLY_SIZE)
-    step_statistics, histogram = np.split(sums[TALLY], [_STEP_STATISTICS])
-    gradients = {name: total for name, total in sums.items() if name != TALLY}
+    step_statistics, histogram = np.split(step.pop(TALLY), [_STEP_STATISTICS])
     if clipping.phase == "histogram":
-        no_step = {name: np.zeros_like(total) for name, total in gradients.items()}
-        return no_step | {STATISTICS: rate * histogram}
+        for total in step.values():
+            total.fill(0.0)
+        return step | {STATISTICS: rate * histogram}
 
     statistics = np.zeros(STATISTICS_SIZE)
     statistics[:_STEP_STATISTICS] = rate * STATISTICS_WEIGHT * step_statistics
-    # Divide first: the quotient of a tiny rate and a huge clip norm could underflow.
-    step = {name: -rate * GRADIENT_WEIGHT * (total / clipping.norm) for name, total in gradients.items()}
+    for total in step.values():
+        total /= clipping.norm  # divide first: the quotient of a tiny rate and a huge clip norm could underflow
+        total *= -rate * GRADIENT_WEIGHT
     return step | {STATISTICS: statistics}

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.client.privacy.disposable import take_tensors
 from fedbucket.protocol.privacy.checks import require_positive
 
 # Rounding in the norm, the quotient and the product adds up to less than 2⁻⁴⁵ of the norm (NumPy sums pairwise). Aiming
@@ -32,17 +33,18 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
     """Return u·min(1, C/‖u‖₂), where u is all of `difference` in float64 and C is `clip_norm`.
 
     A zero update stays zero. An update with a non-finite value becomes 0 in every tensor: an exception would leak
-    information about the data to the parent, and NaN would pass every later bound.
+    information about the data to the parent, and NaN would pass every later bound. A `Disposable` is used up.
 
     Raises:
         ValueError: `clip_norm` is not a finite number above 0.
     """
     target = require_positive("clip_norm", clip_norm) * _SAFETY_FACTOR
-    arrays = {name: np.array(tensor, dtype=np.float64) for name, tensor in difference.items()}
+    arrays = dict(take_tensors(difference))
     peak = _largest_magnitude(arrays)
     if not math.isfinite(peak):
-        zeros = {name: np.zeros_like(array) for name, array in arrays.items()}
-        return Clipped(zeros, norm=0.0, finite=False)
+        for array in arrays.values():
+            array.fill(0.0)
+        return Clipped(arrays, norm=0.0, finite=False)
 
     relative_squares = [_sum_relative_squares(array, peak) for array in arrays.values()]
     relative_norm = math.sqrt(math.fsum(relative_squares))
@@ -59,7 +61,9 @@ def _sum_relative_squares(array: NDArray[np.float64], peak: float) -> float:
     """Return the sum of (array / peak)². The division prevents overflow, and only negligible squares underflow."""
     if peak == 0:
         return 0.0
-    return float(np.square(array / peak).sum())
+    squares = array / peak
+    squares *= squares
+    return float(squares.sum())
 
 
 def _largest_magnitude(arrays: Mapping[str, NDArray[np.float64]]) -> float:

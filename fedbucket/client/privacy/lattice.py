@@ -23,7 +23,9 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.client.privacy.noise import NoiseSource
+from fedbucket.client.privacy.disposable import take_tensors
+from fedbucket.client.privacy.noise import NoiseSource, system_normals
+from fedbucket.client.threads import for_each_span
 from fedbucket.protocol.privacy.checks import require_positive, require_positive_integer
 
 # The step g is about 2⁻³⁰ of the noise's sd. The rounding error g√d then stays far below that sd up to d = 10⁹
@@ -53,26 +55,40 @@ def release(difference: NDArray[np.float64], noise_sd: float, normals: NoiseSour
     """
     if difference.ndim != 1 or difference.dtype != np.float64:
         raise ValueError(f"difference: expected shape (d,) in float64, got {difference.shape} in {difference.dtype}")
-    step = lattice_step(noise_sd)
-    released = np.empty_like(difference)
-    for start in range(0, difference.size, _BLOCK_ELEMENTS):
-        block = difference[start : start + _BLOCK_ELEMENTS]
-        steps = _truncate_to_steps(block, step)  # q
-        noise = normals(block.size) * (noise_sd / step)
-        steps += np.rint(noise).astype(np.int64)  # q + n, which is exact
-        np.multiply(steps, step, out=released[start : start + _BLOCK_ELEMENTS])
+    released = difference.copy()
+    _add_noise(released, noise_sd, normals)
     return released
 
 
 def release_tensors(
     difference: Mapping[str, NDArray[np.float64]], noise_sd: float, normals: NoiseSource
 ) -> dict[str, NDArray[np.float64]]:
-    """Apply `release` to every tensor, keeping names and shapes; raises as `release` does."""
+    """Return `release` of every tensor, keeping names and shapes. A `Disposable` is used up instead of copied."""
     noised_tensors = {}
-    for name, tensor in difference.items():
-        noised_values = release(tensor.reshape(-1), noise_sd, normals)
-        noised_tensors[name] = noised_values.reshape(tensor.shape)
+    for name, tensor in take_tensors(difference).items():
+        values = tensor.reshape(-1)  # a view or a copy, so only `values` is sure to get the noise
+        _add_noise(values, noise_sd, normals)
+        noised_tensors[name] = values.reshape(tensor.shape)
     return noised_tensors
+
+
+def _add_noise(values: NDArray[np.float64], noise_sd: float, normals: NoiseSource) -> None:
+    """Replace u, shape (d,), by g·(q + n) in place."""
+    step = lattice_step(noise_sd)
+
+    def add_to_span(span: slice) -> None:
+        part = values[span]
+        for start in range(0, part.size, _BLOCK_ELEMENTS):
+            block = part[start : start + _BLOCK_ELEMENTS]
+            steps = _truncate_to_steps(block, step)  # q
+            noise = normals(block.size) * (noise_sd / step)
+            steps += np.rint(noise).astype(np.int64)  # q + n, which is exact
+            np.multiply(steps, step, out=block)
+
+    if normals is system_normals:
+        for_each_span(add_to_span, values.size)
+    else:  # another source may have a state, from which two threads could draw the same numbers
+        add_to_span(slice(None))
 
 
 def lattice_step(noise_sd: float) -> float:

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.bounded_step import TALLY, TALLY_SIZE, build_step, tally_norms
+from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT, Slots, draw_round_slots, rounding_margin
 from fedbucket.client.update import Learned
@@ -89,7 +90,8 @@ def take_step(
     if tally is not None:
         sums[TALLY] = tally
     rate = settings.train.learning_rate / (sampling_probability * declared)
-    return Learned(build_step(sums, clipping, rate, len(slots)), tied=tied)
+    step = build_step(Disposable(sums), clipping, rate, len(slots))
+    return Learned(Disposable(step), tied=tied)
 
 
 def read_examples(examples: Any) -> Arrays:

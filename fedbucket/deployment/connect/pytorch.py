@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.client.assignment import Assignment
+from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.update import Learned
 from fedbucket.deployment.connect.agreement import describe_undeclared_ties, require_trained
@@ -66,7 +67,7 @@ class ModuleTrainer:
         uploaded_names = {model_ties.get(name, name) for name in trained}  # with aliases resolved
         uploaded_names.add(STATISTICS)
         difference = {name: step for name, step in learned.difference.items() if name in uploaded_names}
-        return replace(learned, difference=difference)
+        return replace(learned, difference=Disposable(difference))
 
     def measure(
         self, model: Any, held_out: Any, loss: Any, collate: Any, content: bytes, device: str

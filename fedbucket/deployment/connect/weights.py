@@ -16,6 +16,7 @@ from zipfile import ZipFile
 import numpy as np
 
 from fedbucket.client.assignment import Assignment
+from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.update import Learned
 from fedbucket.deployment.connect.agreement import describe_undeclared_ties
 from fedbucket.deployment.connect.pytorch import load_module
@@ -151,7 +152,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
         }
         if settings.guarantee is not None:  # updates are clipped only with DP
             _warn_of_clipping(difference, settings.guarantee.clip_norm)
-    return Learned(difference, tied=tied)
+    return Learned(Disposable(difference), tied=tied)
 
 
 def _read_expected(file: LazyTensors, expected: Arrays, tied: Mapping[str, str]) -> Arrays:

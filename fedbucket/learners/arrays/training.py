@@ -10,6 +10,7 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.consent import require_agreement
 from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult
+from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.update import Learned
 from fedbucket.learners.arrays.task import ArrayTask, load_array_task
 from fedbucket.learners.arrays.weights import Weights, is_unchanged, list_non_finite, select_floating
@@ -88,7 +89,7 @@ class ArrayTraining:
                 name: np.asarray(np.subtract(array, before[name], dtype=np.float64))
                 for name, array in select_floating(after).items()
             }
-        return Learned(difference, metrics)
+        return Learned(Disposable(difference), metrics)
 
     def run_preflight(self, settings: FederationSettings) -> PreflightResult:
         """Run the preflight: train once from the task's initial weights.

@@ -18,6 +18,7 @@ from torch.utils.data import Dataset
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpointer
 from fedbucket.client.device import find_unverified_device
+from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.mechanisms import Difference, Mechanism
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
@@ -103,7 +104,7 @@ class RoundTrainer:
                 )
             ties = find_ties(module)
             unverified_device = find_unverified_device(self._client.device)
-            return Learned(difference, tied=ties, unverified_device=unverified_device)
+            return Learned(Disposable(difference), tied=ties, unverified_device=unverified_device)
         return self._train_whole_update(task, module, source, dataset, assignment, checkpointer)
 
     def _train_per_example(
@@ -190,7 +191,7 @@ class RoundTrainer:
         if not is_private:
             return Learned(difference)
         # Leave out untrained tensors: adding noise would corrupt them without protecting anything.
-        return Learned({name: difference[name] for name in trained_names}, tied=find_ties(module))
+        return Learned(Disposable({name: difference[name] for name in trained_names}), tied=find_ties(module))
 
     def _warn_of_divergence(self, weights: Iterable[Tensor]) -> None:
         if not self._has_reported_divergence and not all(map(is_finite, weights)):

@@ -12,6 +12,7 @@ import pytest
 import torch
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
+from fedbucket.client import threads
 from fedbucket.client.ledger.ledger import ENTRY
 from fedbucket.client.masking.private_key import format_key_pair
 from fedbucket.protocol import keys
@@ -123,6 +124,8 @@ def digest_repeatable_part(upload):
 def test_release_and_upload_have_the_recorded_bytes(tmp_path, monkeypatch, case):
     call, method, masking = case.split("-")
     monkeypatch.setenv(sitecustomize.STREAM, "recorded")
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setattr(threads, "SPAN_ELEMENTS", threads.SPAN_ELEMENTS // 16)  # the weight fills several spans
     write_study(tmp_path / "loop", method, is_masked=masking == "masked")
     federation = Federation(tmp_path)
     connection = federation.connect()

@@ -56,7 +56,7 @@ class Mechanism(ABC):
         """Return the privatised difference, and the privacy statement for the update's metadata.
 
         Args:
-            difference: u = local − global by tensor, float64.
+            difference: u = local − global by tensor, float64. It stays unchanged, unless it is `Disposable`.
             normals: `client.privacy.noise.system_normals` in production.
         """
 

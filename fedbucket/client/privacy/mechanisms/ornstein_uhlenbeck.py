@@ -17,6 +17,7 @@ import numpy as np
 
 from fedbucket.client.privacy.accounting import SAFETY_FACTOR, GaussianRelease, PrivacyEvent, SampledSteps
 from fedbucket.client.privacy.clipping import clip_l2
+from fedbucket.client.privacy.disposable import Disposable, take_tensors
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity, release, release_tensors
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
 from fedbucket.client.privacy.noise import LARGEST_NORMAL, NoiseSource
@@ -94,7 +95,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         process = self._calibrate_process(dimension)
         noised = release_tensors(difference, process.debiased_sd, normals)
         scale = self._debias_factor(process, dimension)
-        scaled = {name: scale * tensor for name, tensor in noised.items()}
+        for tensor in noised.values():
+            tensor *= scale
         statement = self.statement | {
             "sensitivity": padded_sensitivity(self.sensitivity, self.event.noise_multiplier, dimension),
             "theta": process.theta,
@@ -103,12 +105,14 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             "contraction": process.contraction,
             "debias": self.privacy.debias,
         }
-        return scaled, statement
+        return noised, statement
 
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         weight = weight_of(self.settings, self.entry.examples)
         multiplier = self.event.own_multiplier  # for this client's share of the noise
-        scaled = {name: weight * tensor for name, tensor in self._enforce_sensitivity(difference).items()}
+        scaled = self._enforce_sensitivity(difference)
+        for tensor in scaled.values():
+            tensor *= weight
         dimension = sum(tensor.size for tensor in scaled.values())
         sensitivity = padded_sensitivity(weight * self.sensitivity, multiplier, dimension)
         noised = release_tensors(scaled, multiplier * sensitivity, normals)
@@ -161,14 +165,14 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             return self.sensitivity / 2  # replacing an example has twice the sensitivity of adding one
         return self.sensitivity
 
-    def _enforce_sensitivity(self, difference: Difference) -> Difference:
-        """Clip the whole update if the unit is "client". With the unit "example", return it unchanged."""
+    def _enforce_sensitivity(self, difference: Difference) -> Disposable:
+        """Return the update in arrays that may be overwritten. If the unit is "client", clip it as a whole."""
         if self.privacy.unit == "example":
-            return difference  # training has already clipped each example's gradient
+            return take_tensors(difference)  # training has already clipped each example's gradient
         clipped = clip_l2(difference, self.privacy.clip_norm)
         if not clipped.finite:
             log.warning("the update is not finite and is replaced by 0")
-        return clipped.tensors
+        return Disposable(clipped.tensors)
 
     def _calibrate_process(self, dimension: int) -> OrnsteinUhlenbeck:
         sensitivity = padded_sensitivity(self.sensitivity, self.event.noise_multiplier, dimension)

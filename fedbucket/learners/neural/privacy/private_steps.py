@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.bounded_step import build_step
+from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.lattice import padded_sensitivity, release
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.neural.distributed.rank_sums import save_if_rank_is_lost
@@ -216,7 +217,7 @@ def one_step(
     # `slots` holds the index of each slot's example. With None for the sample, these indices refer to all rows.
     clipped_sums = sum_clipped(None, slots, checkpointer).tensors
     arrays = {name: total.cpu().numpy() for name, total in clipped_sums.items()}
-    return build_step(arrays, Clipping(clip_norm, phase), rate_per_example, len(slots))
+    return build_step(Disposable(arrays), Clipping(clip_norm, phase), rate_per_example, len(slots))
 
 
 def _require_at_most_declared(inputs: Tensor | LazyRows, declared_examples: int) -> None:
