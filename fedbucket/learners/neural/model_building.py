@@ -59,11 +59,18 @@ def build_global_model(
         # Keep the initial values of all that `load_into` will overwrite: the file's tensors, and the buffers that it
         # recomputes from them.
         overwritten_names = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
-        tensors = {name: tensor.clone() for name, tensor in module.state_dict().items() if name in overwritten_names}
+        tensors = _keep_initial_tensors(task, module, overwritten_names)
         own_model = OwnModel(tensors, bind_base(task, seed=0, model=model), verdicts)
     load_into(module, model, checks_base)
     require_finite_weights(module)
     return module, own_model
+
+
+def _keep_initial_tensors(task: Task, module: Module, names: set[str]) -> dict[str, Tensor]:
+    """Return the named tensors of a newly built module, in memory that training does not change."""
+    if task.template is not None:
+        return {name: tensor for name, tensor in task.template.state_dict().items() if name in names}
+    return {name: tensor.clone() for name, tensor in module.state_dict().items() if name in names}
 
 
 class GlobalModels:

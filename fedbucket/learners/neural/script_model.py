@@ -8,7 +8,6 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -180,7 +179,9 @@ class ScriptModel:
 def _build_task(functions: dict[str, Any], name: str) -> Task:
     """Build a task from those `functions` that are not None. Its error messages start with `name`."""
     defined_functions = {role: function for role, function in functions.items() if function is not None}
-    return replace(task_of(defined_functions, version=""), path=Path(name))
+    build = functions["model"]
+    template = build.template if isinstance(build, _Copier) else None
+    return replace(task_of(defined_functions, version=""), path=Path(name), template=template)
 
 
 def _build_task_without_data(model: Any, name: str) -> Task:
@@ -244,7 +245,17 @@ def make_builder(model: Any, *, reinitialise: bool = False) -> Callable[[], Any]
     snapshot = _copy_module(model).cpu()
     if reinitialise:
         _reinitialise(snapshot)
-    return partial(_copy_module, snapshot)
+    return _Copier(snapshot)
+
+
+@dataclass(frozen=True, eq=False)
+class _Copier:
+    """Builds a model by copying a module."""
+
+    template: Module
+
+    def __call__(self) -> Module:
+        return _copy_module(self.template)
 
 
 def _copy_module(module: Module) -> Module:

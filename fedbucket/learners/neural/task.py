@@ -64,12 +64,14 @@ class Task:
         version: identifies the code. A checkpoint is resumed only with the same version.
         task_import: the code and modules that a spawned process needs to import the task. It is None if the task was
             given as functions instead of a file.
+        template: the module that model() copies, if it is known to do only that. Its tensors must never be changed.
     """
 
     path: Path
     module: ModuleType
     version: str = ""
     task_import: ImportedTask | None = field(default=None, compare=False, repr=False)
+    template: Module | None = field(default=None, compare=False, repr=False)
 
     def model(self, seed: int) -> Module:
         """Return the model with initial weights drawn from `seed`."""

@@ -46,20 +46,37 @@ def sketch_gradients(general: GeneralPath, rows: Sequence[Row], weights: Mapping
     Args:
         weights: tensors by name, which replace the model's own during the computation.
     """
-    tensors = general.model.state_dict(keep_vars=True)
 
     def sketch(inputs: Any, targets: Any) -> Tensor:
-        """Return a short summary of a row's gradient: the sum of its equal-sized chunks, and the remainder."""
-        for name in tensors.keys() & weights.keys():
-            tensors[name].data = weights[name].to(tensors[name].device, copy=True)  # `general.run` undoes this
-        gradient = general.differentiate(inputs, targets).nan_to_num_(nan=0, posinf=0, neginf=0)
-        chunk_count = len(gradient) // _SKETCH_SIZE
-        remainder_start = chunk_count * _SKETCH_SIZE
-        chunks = gradient[:remainder_start].view(-1, _SKETCH_SIZE)
-        return torch.cat([chunks.sum(dim=0), gradient[remainder_start:]])
+        general.replace_weights(weights)
+        return _sketch(general.list_gradients(inputs, targets))
 
     with keep_generators(), warnings.catch_warnings(action="ignore"):
         return [general.run(sketch, row, _SEED_KEY) for row in rows]
+
+
+def _sketch(gradients: Sequence[Tensor]) -> Tensor:
+    """Return the sum of equal-sized chunks of the joined gradients, without joining them. NaN and infinity add 0."""
+    sketch = gradients[0].new_zeros(_SKETCH_SIZE, dtype=torch.float64)
+    offset = 0
+    for gradient in gradients:
+        values = gradient.reshape(-1)
+        chunk_sum = _sum_chunks(values)
+        if not chunk_sum.isfinite().all():
+            chunk_sum = _sum_chunks(values.double().nan_to_num(nan=0, posinf=0, neginf=0))
+        sketch += chunk_sum.roll(offset)
+        offset += len(values)
+    return sketch
+
+
+def _sum_chunks(values: Tensor) -> Tensor:
+    """Return the sum of a flat tensor's chunks, in at least float32. The last chunk may be short."""
+    remainder = len(values) % _SKETCH_SIZE
+    remainder_start = len(values) - remainder
+    chunks = values[:remainder_start].reshape(-1, _SKETCH_SIZE)
+    total = chunks.sum(dim=0, dtype=torch.promote_types(values.dtype, torch.float32))
+    total[:remainder] += values[remainder_start:]
+    return total
 
 
 def find_changed_buffers(general: GeneralPath, rows: Iterable[Row]) -> set[str]:

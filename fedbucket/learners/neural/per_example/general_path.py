@@ -99,6 +99,17 @@ class GeneralPath:
         """Restore the model's state now, before `isolate` ends."""
         self.state.restore()
 
+    def replace_weights(self, weights: Mapping[str, Tensor]) -> None:
+        """Give the model copies of these weights and buffers. Call this within `run` or `isolate`, which undo it."""
+        trained_ids = {id(weight) for weight in self._weights}
+        for name, tensor in self.model.state_dict(keep_vars=True).items():
+            if name not in weights:
+                continue
+            if id(tensor) in trained_ids and _can_overwrite(tensor, weights[name]):
+                tensor.data.copy_(weights[name])  # this needs no memory, and `state` has a copy of every trained weight
+            else:
+                tensor.data = weights[name].to(tensor.device, copy=True)
+
     def run(self, function: Callable[[Any, Any], Result], row: Row, key: bytes) -> Result | None:
         """Return function(inputs, targets) for one example, and restore the model afterwards.
 
@@ -145,21 +156,34 @@ class GeneralPath:
 
         Call this within `run` or `isolate`, which clear the weights' gradients afterwards.
         """
+        gradients = self.list_gradients(inputs, targets)
+        flat, parts = self._gradient_buffer
+        for part, gradient in zip(parts.values(), gradients, strict=True):
+            part.copy_(gradient)
+        return flat
+
+    def list_gradients(self, inputs: Any, targets: Any) -> list[Tensor]:
+        """Return each trained weight's dense gradient in its own dtype. Call this within `run` or `isolate`."""
         with torch.enable_grad():
             loss = self.loss(call_model(self.model, inputs), targets)
             if not loss.requires_grad:
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
             torch.autograd.backward(loss)  # autograd.grad() fails with reentrant checkpointing
-        flat, parts = self._gradient_buffer
-        for part, weight in zip(parts.values(), self._weights, strict=True):
-            gradient = weight.grad
-            if gradient is None:
-                part.zero_()
-            elif gradient.is_sparse or gradient.requires_grad:
-                part.copy_(gradient.detach().to_dense())
-            else:
-                part.copy_(gradient)
-        return flat
+        return [_read_gradient(weight) for weight in self._weights]
+
+
+def _read_gradient(weight: Tensor) -> Tensor:
+    gradient = weight.grad
+    if gradient is None:
+        return weight.new_zeros(()).expand(weight.shape)
+    if gradient.is_sparse or gradient.requires_grad:
+        return gradient.detach().to_dense()
+    return gradient
+
+
+def _can_overwrite(tensor: Tensor, values: Tensor) -> bool:
+    is_plain = tensor.layout == torch.strided and tensor.is_contiguous()
+    return is_plain and tensor.shape == values.shape and tensor.dtype == values.dtype
 
 
 def measure_norm(gradient: Tensor | None) -> float:

@@ -7,8 +7,9 @@ The choice is therefore made by *trials*: runs of the model on synthetic values 
 own initial weights and with fixed random numbers. A trial leaves no trace in the model.
 """
 
+import math
 import warnings
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -138,14 +139,12 @@ class PathChooser:
         When the block ends, `isolate` undoes the changes to the model, including this replacement of its weights.
         """
         with keep_generators(), self._general.isolate(_TRIAL_KEY), warnings.catch_warnings(action="ignore"):
-            for name, tensor in self._general.model.state_dict(keep_vars=True).items():
-                if name in self._own_model.tensors:
-                    tensor.data = self._own_model.tensors[name].to(tensor.device, copy=True)
+            self._general.replace_weights(self._own_model.tensors)
             yield
 
     def _has_gradient(self, row: Row) -> bool:
         """Return whether plain autograd succeeds. If the task raises, `run` stores the error and returns None."""
-        return self._general.run(self._general.differentiate, row, _TRIAL_KEY) is not None
+        return self._general.run(self._general.list_gradients, row, _TRIAL_KEY) is not None
 
     def _is_unpadded_bag(self, row: Row) -> bool:
         """Return whether the input is an unordered set of vectors without a mask, as in multiple-instance learning.
@@ -214,23 +213,29 @@ class PathChooser:
         vectorised.add_to(actual_parts, inputs, targets, slots=np.array([0]))
         general.restore()  # this also removes the task's initial weights, so they are set again
         with self._at_initial_weights():
-            expected = general.run(general.differentiate, row, _TRIAL_KEY)
+            expected = general.run(general.list_gradients, row, _TRIAL_KEY)
 
-        norm = measure_norm(expected)  # NaN if plain autograd failed, and `expected` is None
+        expected_norms = [_measure_part(gradient) for gradient in expected or ()]  # none if plain autograd failed
+        norm = math.hypot(*expected_norms)
         if expected is None or not 0 < norm < np.inf:
             return True  # the vectorised path ran, and there is no gradient to compare it with
         if may_be_random:  # the paths may draw differently, so only a missing gradient shows a fault
-            return not _misses_a_weight(actual_parts, expected, norm)
+            return not _misses_a_weight(actual_parts.values(), expected_norms)
         actual.mul_(max(norm, 1.0))  # undo the clipping to norm 1, which divided by this factor
-        difference = actual.sub_(expected)
-        return measure_norm(difference) <= _TOLERANCE * norm
+        for part, gradient in zip(actual_parts.values(), expected, strict=True):
+            part.sub_(gradient)  # `actual` becomes the difference between the paths
+        return measure_norm(actual) <= _TOLERANCE * norm
 
 
-def _misses_a_weight(actual_parts: Mapping[str, Tensor], expected: Tensor, expected_norm: float) -> bool:
-    """Return whether a weight has a zero gradient, although its part of the flat `expected` is not negligible."""
-    sizes = [part.numel() for part in actual_parts.values()]
-    for actual_part, expected_part in zip(actual_parts.values(), torch.split(expected, sizes), strict=True):
-        if not actual_part.any() and measure_norm(expected_part) >= _NEGLIGIBLE_SHARE * expected_norm:
+def _measure_part(gradient: Tensor) -> float:
+    return measure_norm(gradient.reshape(-1).double())
+
+
+def _misses_a_weight(actual_parts: Iterable[Tensor], expected_norms: Sequence[float]) -> bool:
+    """Return whether a weight has a zero gradient, although the norm that is expected of it is not negligible."""
+    negligible_norm = _NEGLIGIBLE_SHARE * math.hypot(*expected_norms)
+    for actual_part, expected_norm in zip(actual_parts, expected_norms, strict=True):
+        if not actual_part.any() and expected_norm >= negligible_norm:
             return True
     return False
 
