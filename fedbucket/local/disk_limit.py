@@ -1,15 +1,28 @@
 """Bound a run's disk use by pruning the updates of early rounds once all updates exceed a limit."""
 
 from collections.abc import Mapping
+from typing import Protocol
 
 from fedbucket.deployment.self_hosted import retention
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
-from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.protocol.stores import PrunableStore
 from fedbucket.wording import size
 
 _COPIES_PER_UPDATE = 2  # each update is stored twice: in the parent's bucket, and in the client's private state
 _SIMULATION_LIMIT = 2**28  # the limit of a simulation, in bytes; its updates are discarded when it ends anyway
+
+
+class RunBuckets(Protocol):
+    """The buckets of a run, as `RunFolder` has them."""
+
+    @property
+    def is_lasting(self) -> bool: ...
+
+    @property
+    def parent(self) -> PrunableStore: ...
+
+    def state(self, client: str) -> PrunableStore: ...
 
 
 class DiskLimit:
@@ -21,7 +34,9 @@ class DiskLimit:
             client's newest round is kept regardless.
     """
 
-    def __init__(self, run: RunFolder, federation: str, clients: Mapping[str, ClientSettings], keep_bytes: int) -> None:
+    def __init__(
+        self, run: RunBuckets, federation: str, clients: Mapping[str, ClientSettings], keep_bytes: int
+    ) -> None:
         self._run = run
         self._federation = federation
         self._clients = clients
@@ -44,7 +59,7 @@ class DiskLimit:
     def enforce(self, newest: int) -> str | None:
         """Prune the updates of old rounds. Return a note for the user on the first pruning, and otherwise None.
 
-        All rounds before model `newest` must already be recorded in the run's rounds.jsonl.
+        A run that writes rounds.jsonl as it goes must already have recorded all rounds before model `newest`.
         """
         model_bytes = self._run.parent.stat(str(keys.Model(self._federation, newest))).size
         allowed_rounds = self._count_allowed_rounds(model_bytes)

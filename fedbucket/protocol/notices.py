@@ -123,6 +123,7 @@ NoteCode = Literal[
     "proposed-setting",
     "data-remark",
     "task-remark",
+    "large-storage",
 ]
 """The codes of notices that help to interpret a result or a command's findings. They do not indicate a fault."""
 

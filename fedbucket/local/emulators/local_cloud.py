@@ -5,6 +5,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 from fedbucket.aggregator import rounds
 from fedbucket.aliases import renamed_arguments
 from fedbucket.client.consent import require_agreement
+from fedbucket.local.disk_limit import DiskLimit
 from fedbucket.local.emulators import results
 from fedbucket.local.emulators.events.router import Router
 from fedbucket.local.emulators.functions import Functions, format_toml
@@ -25,8 +27,9 @@ from fedbucket.local.pool import Pool
 from fedbucket.local.progress import Progress
 from fedbucket.local.results import read_ledgers, save_best_model, write_report, write_results
 from fedbucket.protocol import keys
-from fedbucket.protocol.errors import RunStopped
-from fedbucket.protocol.stores import ANY_SIZE, open_store
+from fedbucket.protocol.errors import FedbucketError, RunStopped
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.stores import ANY_SIZE, PrunableStore, open_store
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.reports.content.bucket import read_bucket
@@ -36,6 +39,21 @@ from fedbucket.reports.runs.folder import FederationFolder
 _POLL_SECONDS = 0.2  # the pause between two reads of the logs while nothing is created
 # A study has stalled if no new model appears for this long after an error. That leaves time for many retries.
 _STALL_SECONDS = 90.0
+
+
+@dataclass(frozen=True)
+class _LiveBuckets:
+    """The buckets that the parties use while the emulator runs."""
+
+    parent: PrunableStore
+    placement: Placement
+    run: EmulatedRun
+    is_lasting: bool = True
+
+    def state(self, client: str) -> PrunableStore:
+        if self.placement.federation.settings.is_external:  # a script keeps its private state in the run's folder
+            return self.run.state(client)
+        return open_store(self.placement.state(client))
 
 
 class LocalCloud:
@@ -92,6 +110,9 @@ class LocalCloud:
 
             self._write_user_files()
             self._narrator = Narrator(open_store(self.parent_bucket), settings)
+            buckets = _LiveBuckets(open_store(self.parent_bucket), placement, run)
+            keep_bytes = self.federation.local.keep_bytes
+            self._disk_limit = DiskLimit(buckets, settings.name, self.federation.clients, keep_bytes)
             self._started_at = time.time()
             rounds.start(open_store(self.parent_bucket), settings, self._model)
             yield
@@ -112,8 +133,10 @@ class LocalCloud:
                 line = self._narrator.describe(event)
                 if line is not None:
                     self._print_line(line)
-                if isinstance(keys.parse(event.key), keys.Model):
+                key = keys.parse(event.key)
+                if isinstance(key, keys.Model):
                     failed_at = None
+                    self._prune_before(key)
 
             for is_error, line in self._logs.read_new():
                 self._print_line(line)
@@ -126,6 +149,17 @@ class LocalCloud:
             for process in self._processes:
                 if process.exit_status is not None:
                     raise RunStopped(f"the process of {process.name} has died; the logs are in {self._run.logs}")
+
+    def _prune_before(self, model: keys.Model) -> None:
+        """Apply `keep_bytes`. A failure is only reported, because a stopped emulator could not resume the study."""
+        if model.federation != self.federation.settings.name:
+            return
+        try:
+            note = self._disk_limit.enforce(model.round)
+        except FedbucketError as error:
+            note = f"old updates could not be pruned, and may exceed keep_bytes: {error}"
+        if note:
+            self._print_line(Notice("large-storage", note).line)
 
     def save_results(self) -> dict[str, Any]:
         """Write the finished run's folder, for `report` and `verify`, and return the content of its summary.json."""

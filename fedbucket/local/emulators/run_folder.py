@@ -1,4 +1,4 @@
-"""The folder of an emulated run. The emulators keep their buckets in memory, so such a run cannot resume."""
+"""The folder of an emulated run. The buckets end with their emulators, so such a run cannot resume."""
 
 import shutil
 from collections.abc import Iterator

@@ -82,6 +82,26 @@ def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
 
 
 @pytest.mark.lengthy
+def test_updates_and_releases_beyond_keep_bytes_are_pruned(tmp_path, monkeypatch):
+    create(tmp_path, "--epsilon", 4, "--no-secure-aggregation", "--rounds", 4)
+    (tmp_path / "loop/local.toml").write_text("keep_bytes = 1\n")
+    with EmulateProcess([*EMULATE, "loop/federation.toml"], tmp_path, os.environ) as emulator:
+        emulator.wait_for("model 0 written")
+        monkeypatch.setenv("STORAGE_EMULATOR_HOST", read_storage_address(emulator))
+        sites = [fedbucket.connect(file, quiet=True) for file in tmp_path.glob("runs/loop/clients/*.toml")]
+        for site in sites * 4:
+            round_ = next(site.rounds(WAIT_TIMEOUT))
+            round_.submit(shift_weights(round_.weights, 1))
+        emulator.wait_for("The run is saved")
+        assert emulator.stop(signal.SIGTERM) == 0
+    emulated = EmulatedRun(tmp_path / "runs/loop")
+    assert emulator.output.count("keep_bytes") == 1
+    assert len(list(emulated.parent.list("loop/updates/north/"))) == 1
+    assert len(list(emulated.state("north").list("loop/releases/"))) == 1
+    assert " 0 bad" in run_successfully("verify", emulated.path)
+
+
+@pytest.mark.lengthy
 def test_a_killed_emulator_leaves_no_process(tmp_path):
     create(tmp_path)
     with EmulateProcess(

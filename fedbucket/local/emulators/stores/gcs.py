@@ -7,7 +7,7 @@ resumable uploads that can be cancelled and queried. It responds as Google's own
 
 For every created or overwritten object, it prints the object's metadata (its "resource") as one JSON line. With FOLDER,
 acknowledged objects survive if the process is killed. gcp-storage-emulator's own persistence is not used, because it
-loses all objects if it is killed during a write.
+loses all objects if it is killed during a write. Without FOLDER, large objects are kept in a scratch folder.
 """
 
 import json
@@ -20,14 +20,15 @@ from functools import partial
 from http import HTTPStatus
 from io import BytesIO
 from pathlib import Path
+from tempfile import SpooledTemporaryFile  # noqa: TID253 - its file has no name, so a kill leaves nothing
 from threading import Lock
-from typing import Any, BinaryIO, ClassVar
+from typing import IO, Any, BinaryIO, ClassVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from gcp_storage_emulator.server import RequestHandler
 
 from fedbucket.local.emulators.hosts.serving import serve
-from fedbucket.local.emulators.stores.gcs_objects import MemoryStorage, PersistentStorage
+from fedbucket.local.emulators.stores.gcs_objects import LARGE_BYTES, PersistentStorage, SpillingStorage
 from fedbucket.local.emulators.stores.gcs_requests import (
     OBJECT,
     Target,
@@ -41,6 +42,8 @@ from fedbucket.local.emulators.stores.gcs_requests import (
     with_destination,
 )
 from fedbucket.loopback import FOREIGN_REQUEST, LoopbackServer, is_local_request
+from fedbucket.protocol.errors import ScratchError
+from fedbucket.tables.blocks.scratch import explaining_disk_errors, scratch_root, temporary_folder
 
 PAGE = 1000  # the most objects per page of a listing, as in Cloud Storage
 _LISTING = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o")
@@ -65,6 +68,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
     served: ClassVar = Counter[str]()  # counts requests, bytes in and bytes out, for GET /emulator/served
     # By upload id, the target (with its preconditions) and the announced length. Both are checked when the upload ends.
     sessions: ClassVar[dict[str, tuple[Target, str | None]]] = {}
+    _download: tuple[IO[bytes], int] | None = None  # the open file and the length of the current response's body
 
     def parse_request(self) -> bool:
         """Read the headers, and refuse another web site's request, whatever its method."""
@@ -100,36 +104,66 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         self._serve_under_lock(super().do_DELETE)
 
     def _serve_under_lock(self, delegate: Any, headers_only: bool = False) -> None:
-        """Read the whole request, build the response in memory under the lock, and send it after releasing the lock."""
-        length = int(self.headers.get("Content-Length") or 0)
-        in_chunks = self.headers.get("Transfer-Encoding") == "chunked"
-        body = read_chunked_body(self.rfile) if in_chunks else self.rfile.read(length)
-        if body is None or len(body) < length:  # the sender has disconnected, so its upload is discarded
-            self.close_connection = True
-            return
-        self._set_header("Content-Length", str(len(body)))
+        """Read the whole request, build the response under the lock, and send it after releasing the lock.
 
+        A large request waits for the lock on disk, so that only one of them is in memory.
+        """
+        self._download = None
+        try:
+            with explaining_disk_errors(scratch_root()), SpooledTemporaryFile(LARGE_BYTES, dir=scratch_root()) as body:
+                if not self._receive_body(body):  # the sender has disconnected, so its upload is discarded
+                    self.close_connection = True
+                    return
+                bytes_in = body.tell()
+                body.seek(0)
+                with self.lock:
+                    response = self._build_response(delegate, body.read())
+        except ScratchError as error:
+            print(f"The storage emulator failed: {error}", file=sys.stderr)
+            self.close_connection = True
+            self._refuse(HTTPStatus.INSUFFICIENT_STORAGE)
+            return
+        bytes_out = self._send(response, headers_only)
+        with self.lock:
+            self.served.update({"requests": 1, "bytes_in": bytes_in, "bytes_out": bytes_out})
+
+    def _receive_body(self, body: IO[bytes]) -> bool:
+        """Write the request's body to `body`, and return whether it is complete."""
+        try:
+            if self.headers.get("Transfer-Encoding") != "chunked":
+                return _copy(self.rfile, body, int(self.headers.get("Content-Length") or 0))
+            content = read_chunked_body(self.rfile)
+        except ConnectionError:
+            return False
+        body.write(content or b"")
+        return content is not None
+
+    def _build_response(self, delegate: Any, body: bytes) -> bytes:
         connection = (self.rfile, self.wfile)
         answer = BytesIO()
-        self.rfile = BytesIO(body)
+        self._set_body(body)
         self.wfile = answer
         try:
-            with self.lock:
-                self._answer(delegate, body)
+            self._answer(delegate, body)
         finally:
             self.rfile, self.wfile = connection
 
         query = dict(parse_qsl(urlsplit(self.path).query))
         is_download = query.get("alt") == "media"
         fields = "" if is_download else query.get("fields", "")
-        response = filter_response(answer.getvalue(), fields)
-        if headers_only:
-            headers, _, _ = response.partition(_END_OF_HEADERS)
-            self.wfile.write(headers + _END_OF_HEADERS)
-        else:
-            self.wfile.write(response)
-        with self.lock:
-            self.served.update({"requests": 1, "bytes_in": len(body), "bytes_out": len(response)})
+        return filter_response(answer.getvalue(), fields)
+
+    def _send(self, response: bytes, headers_only: bool) -> int:
+        """Send the response, followed by any body that is on disk. Return their length."""
+        file, length = self._download or (BytesIO(), 0)
+        with file:
+            if headers_only:
+                headers, _, _ = response.partition(_END_OF_HEADERS)
+                self.wfile.write(headers + _END_OF_HEADERS)
+            else:
+                self.wfile.write(response)
+                _copy(file, self.wfile, length)
+        return len(response) + length
 
     def _answer(self, delegate: Any, body: bytes) -> None:
         url = urlsplit(self.path)
@@ -150,7 +184,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         if target is None:
             delegate()
             return
-        _, name, _ = target
+        bucket, name, _ = target
         if not is_name(name):
             self._refuse(HTTPStatus.BAD_REQUEST)
             return
@@ -166,12 +200,35 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
             self._refuse(HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
             return
 
+        content_path = self.storage.find_path(bucket, name)
+        if content_path and self.command == "GET" and query.get("alt") == "media":
+            self._start_download(content_path, self._find_resource(bucket, name))
+            return
         if query.get("uploadType") == "media" and not body:
             self._rewrite_empty_upload()
         body_with_destination = with_destination(path, body)  # changes only a request that composes objects
         if body_with_destination != body:
             self._set_body(body_with_destination)
         delegate()
+
+    def _start_download(self, path: Path, resource: Mapping[str, Any]) -> None:
+        """Write the headers for an object on disk. Its file is opened now, so a later deletion cannot cut it short."""
+        length = path.stat().st_size
+        file = path.open("rb")
+        byte_range = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        if byte_range:
+            first, last = map(int, byte_range.groups())
+            self.send_response(HTTPStatus.PARTIAL_CONTENT)
+            self.send_header("Content-Range", f"bytes {first}-{last}/{length}")
+            file.seek(first)
+            length = last + 1 - first
+        else:
+            self.send_response(HTTPStatus.OK)
+            self.send_header("X-Goog-Hash", f"crc32c={resource['crc32c']},md5={resource['md5Hash']}")
+        self.send_header("Content-Type", resource.get("contentType") or "application/octet-stream")
+        self.send_header("Content-Length", str(length))
+        self.end_headers()
+        self._download = (file, length)
 
     def _start_upload(self, delegate: Any, target: Target) -> None:
         """Start a resumable upload. Its preconditions are checked when it ends."""
@@ -186,7 +243,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         """Answer a request of a resumable upload."""
         received = self.storage.get_resumable_byte_count(session)
         if self.command == "DELETE":
-            self.storage.resumable.pop(session, None)
+            self.storage.cancel_upload(session)
             self._respond(_HTTP_CANCELLED, {})  # {}: the JSON body
         elif session in self.storage.finished:
             self._respond(200, self.storage.finished[session])
@@ -239,7 +296,9 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         is_range_download = "Range" in self.headers and query.get("alt") == "media"
         if not is_range_download or not self._find_resource(bucket, name):
             return True
-        byte_range = resolve_range(self.headers["Range"], len(self.storage.get_file(bucket, name)))
+        path = self.storage.find_path(bucket, name)
+        size = path.stat().st_size if path else len(self.storage.get_file(bucket, name))
+        byte_range = resolve_range(self.headers["Range"], size)
         self._set_header("Range", byte_range or "")
         return byte_range is not None
 
@@ -357,6 +416,17 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         super().end_headers()
 
 
+def _copy(source: IO[bytes], target: IO[bytes], length: int) -> bool:
+    """Copy `length` bytes in blocks; return False if the source ends earlier."""
+    while length > 0:
+        block = source.read(min(length, LARGE_BYTES))
+        if not block:
+            return False
+        target.write(block)
+        length -= len(block)
+    return True
+
+
 def _is_in_listed_range(name: str, query: Mapping[str, str]) -> bool:
     if name < query.get("startOffset", "") or name <= query.get("pageToken", ""):
         return False
@@ -367,8 +437,12 @@ def _is_in_listed_range(name: str, query: Mapping[str, str]) -> bool:
 def main() -> None:
     logging.disable(logging.CRITICAL)
     port, *folder = sys.argv[1:]
-    storage = PersistentStorage(Path(folder[0])) if folder else MemoryStorage()
-    serve(LoopbackServer(int(port), partial(CheckingHandler, storage)))
+    try:
+        with temporary_folder(scratch_root()) as scratch:
+            storage = PersistentStorage(Path(folder[0])) if folder else SpillingStorage(scratch)
+            serve(LoopbackServer(int(port), partial(CheckingHandler, storage)))
+    except ScratchError as error:
+        sys.exit(str(error))
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from fedbucket.local.emulators.azure_tools import find_azurite, format_azurite_c
 from fedbucket.local.emulators.events.notifications import blob_created
 from fedbucket.local.emulators.hosts.ports import free_port
 from fedbucket.local.emulators.hosts.process import Process
+from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 
 ACCOUNT = "emulator"  # the storage account that Azurite emulates
 TELLING_AZURITE = Path(__file__).with_name("azurite.js")  # runs Azurite, and prints a JSON line for each new blob
@@ -55,6 +56,10 @@ class Emulator(Process):
         assert self._process is not None
         _follow_output(self._process.stdout, self._on_line)
 
+    def kill(self) -> None:
+        super().kill()
+        delete_abandoned(scratch_root())  # a killed emulator cannot delete its own scratch folder
+
 
 def s3_emulator() -> Emulator:
     """Return moto's S3 server. It keeps its objects only in memory.
@@ -76,7 +81,7 @@ def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> 
 
     Args:
         created: called with the metadata of each object that was created or overwritten.
-        folder: where objects are stored, so that they survive a restart; None keeps them in memory.
+        folder: where objects are stored, so that they survive a restart; None discards them when the process ends.
     """
     port = free_port()
 
@@ -130,7 +135,7 @@ def s3() -> Iterator[Mapping[str, str]]:
 
 @contextmanager
 def gcs(created: Created | None = None) -> Iterator[Mapping[str, str]]:
-    """Run Cloud Storage in memory, and yield its environment variables. `created` gets each new object's metadata."""
+    """Run Cloud Storage, and yield its environment variables. `created` gets each new object's metadata."""
     with gcs_emulator(created) as running:
         yield running.environment
 
