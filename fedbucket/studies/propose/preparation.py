@@ -23,6 +23,7 @@ from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.protocol.settings.releases import required_version
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.task_files import read_task_files
+from fedbucket.protocol.weights.layout import layout_of
 from fedbucket.reports.content.study_notices import list_setting_notices, list_study_notices
 from fedbucket.reports.runs.site_notices import list_site_notices, warn_of_similar_names
 from fedbucket.studies.create.methods import StudyOptions
@@ -39,6 +40,7 @@ from fedbucket.studies.propose import start as starting
 from fedbucket.studies.propose.derivation import Derivation, derive_study
 from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 from fedbucket.studies.propose.sampling_choice import choose_sampling, find_proposed_share, without_sampling
+from fedbucket.studies.propose.storage import note_large_storage
 from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
 from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.wording import join_first_few
@@ -332,6 +334,7 @@ def _add_consortium_model(
 
 def _with_model(prepared: PreparedStudy, model: bytes) -> PreparedStudy:
     notices = starting.list_start_warnings(prepared.settings, model)
+    notices += note_large_storage(prepared.settings, layout_of(model))
     return replace(prepared, model=model).with_notices(notices)
 
 

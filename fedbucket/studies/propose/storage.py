@@ -1,0 +1,78 @@
+"""Forecast a study's storage and traffic, for the coordinator who starts it and the sites that review it."""
+
+from dataclasses import dataclass
+
+from fedbucket.protocol.masking.numbers import fixed_point_of
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights.layout import Layout
+from fedbucket.wording import size
+
+_LARGE_BYTES = 5e9  # all parties' storage together; the traffic is never much larger
+
+
+@dataclass(frozen=True)
+class StorageForecast:
+    """Bytes over all rounds, if no site is absent. Small records are left out.
+
+    Attributes:
+        lasting: the global models and the optimizer's states, which pruning keeps.
+        all_updates: the updates of all sites. The coordinator stores them, and each site keeps a copy of its own.
+        update: one update.
+        site_uploads, site_downloads: the traffic of a site that takes part in every round.
+    """
+
+    lasting: int
+    all_updates: int
+    update: int
+    site_uploads: int
+    site_downloads: int
+
+
+def forecast_storage(settings: FederationSettings, model: Layout) -> StorageForecast:
+    """Return the forecast for a study that trains the weights of `model`."""
+    rounds = settings.total_rounds
+    if settings.secure_aggregation is None:
+        update = sum(tensor.end - tensor.begin for tensor in model.floating)
+    else:
+        update = sum(tensor.count for tensor in model.floating) * fixed_point_of(settings).unsigned.itemsize
+    models = (rounds + 1) * model.size
+    return StorageForecast(
+        lasting=models + rounds * _measure_optimizer_state(settings, model),
+        all_updates=rounds * settings.clients_per_round * update,
+        update=update,
+        site_uploads=rounds * update,
+        site_downloads=models,
+    )
+
+
+def note_large_storage(settings: FederationSettings, model: Layout | None) -> list[Notice]:
+    """Return a note on the study's storage and traffic if they are large, and the initial model is known."""
+    if model is None or settings.uses_sums:
+        return []
+    forecast = forecast_storage(settings, model)
+    at_coordinator = forecast.lasting + forecast.all_updates
+    if at_coordinator + forecast.all_updates < _LARGE_BYTES:
+        return []
+    uploads = size(forecast.site_uploads)
+    notice = Notice(
+        "large-storage",
+        f"The study stores up to {size(at_coordinator)} at the coordinator, and {uploads} at each site.",
+        f"Each site downloads up to {size(forecast.site_downloads)} and uploads up to {uploads}.",
+        f"`fedbucket prune` leaves {size(forecast.lasting)} at the coordinator, and `fedbucket client prune` leaves "
+        f"{size(forecast.update)} of a site's updates.",
+    )
+    return [notice]
+
+
+def _measure_optimizer_state(settings: FederationSettings, model: Layout) -> int:
+    """Return the bytes that `aggregator.strategies.server_optimizers` stores per round."""
+    if not settings.strategy.keeps_state:
+        return 0
+    if settings.is_self_tuning:
+        numbers_per_weight = 3  # two moments, and the displacement
+    elif settings.strategy.name == "fedavgm":
+        numbers_per_weight = 1
+    else:
+        numbers_per_weight = 2
+    return numbers_per_weight * sum(tensor.count * (8 if tensor.dtype == "F64" else 4) for tensor in model.floating)

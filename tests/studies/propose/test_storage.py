@@ -1,0 +1,60 @@
+"""The forecast of a study's storage, and its note in `start`."""
+
+import numpy as np
+import pytest
+
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.storage import forecast_storage
+from tests.support.federations.connected import Federation, run_successfully
+from tests.support.neural.linear import PROTECTED, answer
+
+WIDTH = 200_000
+INITIAL = {"weight": np.zeros((1, WIDTH), np.float32)}
+ROWS = (np.ones((2, WIDTH), np.float32), np.ones((2, 1), np.float32))
+
+
+def measure(store):
+    return sum(info.size for info in store.list(""))
+
+
+def shorten(text):
+    return text.replace("rounds = 20", "rounds = 2")
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param((), id="open"),
+        pytest.param(("--secure-aggregation",), id="masked"),
+        pytest.param(PROTECTED, id="private"),
+        pytest.param((*PROTECTED, "--rounds", 20), id="self-tuned"),
+    ],
+)
+def test_forecast_matches_the_buckets_before_and_after_pruning(tmp_path, options):
+    federation = Federation(tmp_path, *options, initial=INITIAL, edit=shorten)
+    forecast = forecast_storage(federation.settings, layout.layout_of(layout.dump(INITIAL, {})))
+    for _ in range(2):
+        if federation.settings.uses_dp:
+            federation.answer_round(lambda _, round_: answer(round_, "train", ROWS))
+        else:
+            federation.finish_round()
+    state = federation.connect().state
+    assert measure(federation.bucket) == pytest.approx(forecast.lasting + forecast.all_updates, rel=0.03)
+    assert measure(state) == pytest.approx(forecast.site_uploads, rel=0.03)
+
+    run_successfully("prune", federation.bucket.url, "--study", "loop", "--before", 2, "--yes")
+    run_successfully("client", "prune", federation.file(), "--yes")
+    assert measure(federation.bucket) == pytest.approx(forecast.lasting, rel=0.03)
+    assert measure(state) == pytest.approx(forecast.update, rel=0.03)
+
+
+def test_start_states_large_storage(tmp_path):
+    output = Federation(tmp_path, "--rounds", 2000, initial=INITIAL).start_output
+    assert "6.40 GB at the coordinator" in output
+    assert "`fedbucket prune` leaves 1.60 GB" in output
+    assert "`fedbucket client prune` leaves 800 kB" in output
+
+
+def test_start_is_silent_about_small_storage(tmp_path):
+    assert "prune" not in Federation(tmp_path, initial=INITIAL).start_output
