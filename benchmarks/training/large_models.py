@@ -4,14 +4,13 @@
     python -m benchmarks.large_models emulator [--rounds 30]
 
 `site` runs one site's script against the Google storage emulator, beside a plain PyTorch gradient. Each has its own
-process. The benchmark stands in for the coordinator, and publishes the same weights in every round. `emulator` runs a
-whole study under `fedbucket emulate`. Peak memory is read from /proc, so both need Linux.
+process. The benchmark stands in for the coordinator, and publishes the same weights in every round. `emulator` replays
+the study's large uploads, without training. Peak memory is read from /proc, so both need Linux.
 """
 
 import json
 import os
 import re
-import signal
 import statistics
 import subprocess
 import sys
@@ -19,18 +18,20 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
-import psutil
 import torch
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 SITES = {"north": 64, "south": 64, "west": 64}
 STUDY = "large"
 _LAYERS = 6
+_STATE_MODELS = 3  # the size of a self-tuning optimizer's state, in models
 _MILLIONS = click.option("--millions", default=25.17, show_default=True, help="The number of weights, in millions.")
 
 
@@ -51,7 +52,7 @@ def run_command(*arguments: object) -> None:
     subprocess.run([sys.executable, "-m", "fedbucket", *map(str, arguments)], check=True, stdout=subprocess.DEVNULL)
 
 
-def create_study(folder: Path, millions: float, rounds: int, finished_weights: bool = False) -> Path:
+def create_study(folder: Path, millions: float, finished_weights: bool) -> Path:
     """Create a study with the default settings, and return its folder."""
     from fedbucket.protocol.weights import layout  # not at the top: plain PyTorch must not pay for fedbucket's imports
 
@@ -61,7 +62,7 @@ def create_study(folder: Path, millions: float, rounds: int, finished_weights: b
     options = [f"--client={site}={examples}" for site, examples in SITES.items()]
     if not finished_weights:
         options.append("--protect=example")
-    run_command("new", folder / STUDY, "--weights", file, "--epsilon=4", f"--rounds={rounds}", *options)
+    run_command("new", folder / STUDY, "--weights", file, "--epsilon=4", "--rounds=100", *options)
     return folder / STUDY
 
 
@@ -96,7 +97,7 @@ def measure_site(folder: Path, millions: float, rounds: int, finished_weights: b
     from fedbucket.protocol.stores import open_store
     from fedbucket.protocol.weights import layout
 
-    study = create_study(folder, millions, 100, finished_weights)
+    study = create_study(folder, millions, finished_weights)
     bucket = f"gs://{uuid.uuid4().hex}"
     make_bucket(bucket)
     client = study / "clients" / "north.toml"
@@ -128,7 +129,7 @@ def main() -> None:
 def script(millions: float, rounds: int, client: str | None, finished_weights: bool) -> None:
     """Print the cost of each round, with its download. Without a client, a round is one plain gradient."""
     model = build_model(millions)
-    inputs = torch.randn(SITES["north"], model[0].in_features)
+    inputs = torch.randn(SITES["north"], len(next(model.parameters())))
     targets = torch.arange(len(inputs))
     with ExitStack() as stack:
         open_rounds: Iterable[Any] = range(rounds)
@@ -143,13 +144,13 @@ def script(millions: float, rounds: int, client: str | None, finished_weights: b
                 round_.train(model, (inputs, targets))
             else:
                 model.zero_grad()
-                torch.nn.functional.cross_entropy(model(inputs), targets).backward()
+                torch.autograd.backward(torch.nn.functional.cross_entropy(model(inputs), targets))
             if finished_weights:
                 round_.submit(model.state_dict())
             times = {"cpu_seconds": time.process_time() - cpu_before, "seconds": time.perf_counter() - started}
             click.echo(json.dumps(times | {"peak_mb": read_peak_mb(os.getpid())}))
             cpu_before = time.process_time()
-            if client and number == rounds and rounds < round_.total:
+            if client and number == rounds:
                 sys.exit()  # without waiting for the request to unmask, which no coordinator will send
 
 
@@ -177,35 +178,32 @@ def site(millions: float, rounds: int, against: Path | None, finished_weights: b
 @_MILLIONS
 @click.option("--rounds", type=click.IntRange(2), default=30, show_default=True)
 def emulator(millions: float, rounds: int) -> None:
-    """Measure the storage emulator's peak memory over a whole study, and what the run's folder keeps."""
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        study = create_study(Path(folder), millions, rounds)
-        run = Path(folder) / "run"
-        command = [sys.executable, "-m", "fedbucket", "emulate", str(study / "federation.toml"), "--out", str(run)]
-        cloud = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-        stack.callback(cloud.send_signal, signal.SIGTERM)
+    """Measure the storage emulator's peak memory. In each round, all sites download and upload at once."""
+    from fedbucket.local.emulators.storage import in_environment
+    from fedbucket.local.emulators.stores.buckets import make_bucket
+    from fedbucket.local.emulators.stores.processes import gcs_emulator
+    from fedbucket.protocol.stores import ANY_SIZE, open_store
 
-        def wait_for(text: str) -> str:
-            for line in cloud.stdout or ():
-                click.echo(line, nl=False, err=True)
-                if text in line:
-                    return line
-            raise click.ClickException("`fedbucket emulate` failed")
+    model = os.urandom(round(millions * 1e6) * torch.float32.itemsize)
+    with gcs_emulator() as server, in_environment(server.environment), ThreadPoolExecutor(len(SITES)) as pool:
+        make_bucket(f"gs://{STUDY}")
+        store = open_store(f"gs://{STUDY}")
 
-        _, _, address = wait_for("STORAGE_EMULATOR_HOST").partition("=")
-        os.environ["STORAGE_EMULATOR_HOST"] = address.strip()
-        scripts = [start_script(millions, rounds, "--client", run / "clients" / f"{name}.toml") for name in SITES]
-        for process in scripts:
-            stack.callback(process.kill)
-        wait_for("The run is saved")
-        children = psutil.Process(cloud.pid).children()
-        (storage,) = (child for child in children if "fedbucket.local.emulators.stores.gcs" in child.cmdline())
-        figures = {
-            "emulator_peak_mb": read_peak_mb(storage.pid),
-            "run_folder_mb": round(sum(path.stat().st_size for path in run.rglob("*")) / 1e6),
-            "sites": [follow_script(process) for process in scripts],
-        }
-        click.echo(json.dumps(figures))
+        def answer(number: int, name: str) -> str:
+            key = f"updates/{name}/{number}"
+            store.create(key, store.read(f"models/{number}", limit=ANY_SIZE))
+            return key
+
+        for number in range(rounds):
+            store.create(f"models/{number}", model)
+            updates = list(pool.map(partial(answer, number), SITES))
+            with store.writer(f"states/{number}", _STATE_MODELS * len(model)) as out:
+                for _ in range(_STATE_MODELS):
+                    out.write(model)
+            for key in updates:
+                store.remove(key)
+            assert server.pid is not None, "the emulator runs"
+            click.echo(json.dumps({"rounds": number + 1, "emulator_peak_mb": read_peak_mb(server.pid)}))
 
 
 if __name__ == "__main__":
