@@ -109,8 +109,9 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         A large request waits for the lock on disk, so that only one of them is in memory.
         """
         self._download = None
+        root = scratch_root()
         try:
-            with explaining_disk_errors(scratch_root()), SpooledTemporaryFile(LARGE_BYTES, dir=scratch_root()) as body:
+            with explaining_disk_errors(root), SpooledTemporaryFile(LARGE_BYTES, dir=str(root)) as body:
                 if not self._receive_body(body):  # the sender has disconnected, so its upload is discarded
                     self.close_connection = True
                     return
