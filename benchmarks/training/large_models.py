@@ -5,7 +5,8 @@
 
 `site` runs one site's script against the Google storage emulator, beside a plain PyTorch gradient. Each has its own
 process. The benchmark stands in for the coordinator, and publishes the same weights in every round. `emulator` replays
-the study's large uploads, without training. Peak memory is read from /proc, so both need Linux.
+the study's large uploads, without training or pruning, which takes 21 GB of disk.
+Peak memory is read from /proc, so both need Linux.
 """
 
 import json
@@ -189,19 +190,15 @@ def emulator(millions: float, rounds: int) -> None:
         make_bucket(f"gs://{STUDY}")
         store = open_store(f"gs://{STUDY}")
 
-        def answer(number: int, name: str) -> str:
-            key = f"updates/{name}/{number}"
-            store.create(key, store.read(f"models/{number}", limit=ANY_SIZE))
-            return key
+        def answer(number: int, name: str) -> None:
+            store.create(f"updates/{name}/{number}", store.read(f"models/{number}", limit=ANY_SIZE))
 
         for number in range(rounds):
             store.create(f"models/{number}", model)
-            updates = list(pool.map(partial(answer, number), SITES))
+            list(pool.map(partial(answer, number), SITES))
             with store.writer(f"states/{number}", _STATE_MODELS * len(model)) as out:
                 for _ in range(_STATE_MODELS):
                     out.write(model)
-            for key in updates:
-                store.remove(key)
             assert server.pid is not None, "the emulator runs"
             click.echo(json.dumps({"rounds": number + 1, "emulator_peak_mb": read_peak_mb(server.pid)}))
 
