@@ -57,10 +57,7 @@ class DiskLimit:
         return model_bytes * (models + updates)
 
     def enforce(self, newest: int) -> str | None:
-        """Prune the updates of old rounds. Return a note for the user on the first pruning, and otherwise None.
-
-        A run that writes rounds.jsonl as it goes must already have recorded all rounds before model `newest`.
-        """
+        """Prune the updates of old rounds. Return a note for the user on the first pruning, and otherwise None."""
         model_bytes = self._run.parent.stat(str(keys.Model(self._federation, newest))).size
         allowed_rounds = self._count_allowed_rounds(model_bytes)
         stored_rounds = newest - self._pruned_below

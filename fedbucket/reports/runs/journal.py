@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedbucket.aggregator.next_model import read_summary
+from fedbucket.aggregator.next_model import read_pruned, read_summary
 from fedbucket.files import replacing
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound, RunStopped
@@ -93,10 +93,13 @@ class Journal:
         model_size = self.store.stat(str(keys.Model(name, round_))).size
         without_update = {*summary.absent, *summary.withdrawn}
         uploaders = [client for client in self.settings.roster if client not in without_update]
+        pruned = read_pruned(self.store, name, round_)
+        pruned_sizes = {update.key: update.size for update in pruned.removed} if pruned else {}
         sizes = []
         for client in uploaders:
+            key = str(keys.Answer(name, client, round_))
             with suppress(NotFound):  # the round did not ask this client, or its update has been deleted
-                sizes.append(self.store.stat(str(keys.Answer(name, client, round_))).size)
+                sizes.append(pruned_sizes[key] if key in pruned_sizes else self.store.stat(key).size)
         return count_transferred_bytes(model_size, sizes)
 
 

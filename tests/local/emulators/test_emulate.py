@@ -21,6 +21,7 @@ from fedbucket.protocol.errors import RunStopped, StoreError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.stores import open_store
 from fedbucket.reports.runs.folder import read_folder
+from fedbucket.reports.runs.journal import read_rounds
 from tests.support.checkout import ROOT
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 from tests.support.federations.connected import create, run_successfully, shift_weights
@@ -122,6 +123,8 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     run_successfully("new", tmp_path / "study", "--from", *files)
     settings = tmp_path / "study/federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 15", "rounds = 3"))
+    local = tmp_path / "study/local.toml"
+    local.write_text("keep_bytes = 1\n" + local.read_text())
     scratch.mkdir()
     with EmulateProcess(
         [*EMULATE, settings, "--until-finished"], tmp_path, os.environ | {"TMPDIR": str(scratch)}
@@ -130,6 +133,9 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
         assert emulator.stop() == 0, emulator.output
     scored = json.loads((tmp_path / "runs/study/comparison.json").read_text())["federated"]["a"]["metrics"]["auc"]
     assert scored > 0.6
+    emulated = EmulatedRun(tmp_path / "runs/study")
+    assert len(list(emulated.state("a").list("study/releases/"))) == 1
+    assert read_rounds(emulated.rounds)[0]["bytes"]["updates_up"] > 0  # although that round was pruned
     deployed_auc = score_as_deployed(read_folder(settings), EmulatedRun(tmp_path / "runs/study"))
     assert scored == pytest.approx(deployed_auc)
     personalized = read_json(
