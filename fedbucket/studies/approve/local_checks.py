@@ -25,16 +25,19 @@ from fedbucket.files import private_scratch
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.scale import judge_size
+from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, StoreError
 from fedbucket.protocol.notices import Notice, list_warning_texts
 from fedbucket.protocol.privacy.statement import NOT_NOISED
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table
-from fedbucket.protocol.weights.layout import layout_of
+from fedbucket.protocol.weights.file import open_weights
+from fedbucket.protocol.weights.layout import Layout, layout_of
 from fedbucket.studies.check.preflight import Outcome, Preflight, run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_counts
 from fedbucket.studies.check.table_findings import TableFindings
 from fedbucket.studies.members.member_access import is_deployed
-from fedbucket.studies.propose.start import count_initial_weights, first_model
+from fedbucket.studies.propose.start import first_model
+from fedbucket.studies.propose.storage import note_large_storage
 from fedbucket.tables.blocks.size import count_rows
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.checks.fitness import assess
@@ -84,7 +87,9 @@ class LocalChecks:
 def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
     """Run every check that precedes an approval. `folder` is the folder that contains the client.toml."""
     if settings.is_external:  # fedbucket sees neither the code nor the data
-        return LocalChecks(task_problem=None, data="unchecked", weights=_count_proposed_weights(member, settings))
+        model = _read_proposed_layout(member, settings)
+        notices = note_large_storage(settings, model)
+        return LocalChecks(task_problem=None, data="unchecked", notices=notices, weights=_count_noised(settings, model))
     task_path = _find_local_task(member, folder, settings)
     table_name = find_table_name(member.client.settings, settings)
     if table_name is None:  # the review reports a missing table as a refusal
@@ -104,10 +109,11 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     if preflight:
         details += preflight.describe()
         notices += _list_task_notices(preflight)
-    weights = _count_proposed_weights(member, settings)
-    # Counting runs the task's code, so it needs a task that has passed the preflight.
-    if weights is None and preflight and preflight.outcome == "passed":
-        weights = _count_task_weights(settings, task_path)
+    model = _read_proposed_layout(member, settings)
+    # Building the model runs the task's code, so it needs a task that has passed the preflight.
+    if model is None and preflight and preflight.outcome == "passed":
+        model = _build_task_layout(settings, task_path)
+    notices += note_large_storage(settings, model)
     # A text may mention client.toml's `[file]`. For a named table, `place_headings` makes that `[tables.NAME.file]`.
     return replace(
         checks,
@@ -115,7 +121,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         details=[place_headings(detail, table_name) for detail in details],
         preflight=preflight.outcome if preflight else None,
         notices=[replace(notice, detail=place_headings(notice.detail, table_name)) for notice in notices],
-        weights=weights,
+        weights=_count_noised(settings, model),
     )
 
 
@@ -149,20 +155,29 @@ def _try_task(
     return run_preflight(client, folder, settings, task_path, cache, is_table_judged=True)
 
 
-def _count_task_weights(settings: FederationSettings, task: Path | None) -> int | None:
-    if not settings.uses_dp:  # the count is needed only to forecast DP noise
+def _count_noised(settings: FederationSettings, model: Layout | None) -> int | None:
+    if model is None or not settings.uses_dp:
         return None
-    with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
-        return sum(tensor.count for tensor in layout_of(first_model(task, settings)).floating)
+    return sum(tensor.count for tensor in model.floating)
 
 
-def _count_proposed_weights(member: Member, settings: FederationSettings) -> int | None:
-    """Count the initial weights that the coordinator has proposed; None if there are none, or they are unreadable."""
+def _build_task_layout(settings: FederationSettings, task: Path | None) -> Layout | None:
+    try:
+        with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
+            return layout_of(first_model(task, settings))
+    except FedbucketError:
+        if settings.uses_dp:  # the forecast of the noise must not be left out silently
+            raise
+        return None
+
+
+def _read_proposed_layout(member: Member, settings: FederationSettings) -> Layout | None:
+    """Return the layout of the coordinator's initial weights; None if there are none, or they are unreadable."""
     # If a member's client runs in the cloud, its approvers cannot read the parent bucket.
     if settings.uses_sums or is_deployed(member, settings.name):
         return None
     with suppress(FedbucketError):
-        return count_initial_weights(member.open_parent(settings.name), settings)
+        return open_weights(member.open_parent(settings.name), str(keys.InitialModel(settings.name))).layout
     return None
 
 

@@ -1,12 +1,13 @@
-"""The forecast of a study's storage, and its note in `start`."""
+"""The forecast of a study's storage, and its note in `start` and in the review."""
 
 import numpy as np
 import pytest
 
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.storage import forecast_storage
-from tests.support.federations.connected import Federation, run_successfully
+from tests.support.federations.connected import Federation, create, run_successfully
 from tests.support.neural.linear import PROTECTED, answer
+from tests.support.studies.member_folders import MemberFolders
 
 WIDTH = 200_000
 INITIAL = {"weight": np.zeros((1, WIDTH), np.float32)}
@@ -54,6 +55,18 @@ def test_start_states_large_storage(tmp_path):
     assert "6.40 GB at the coordinator" in output
     assert "`fedbucket prune` leaves 1.60 GB" in output
     assert "`fedbucket client prune` leaves 800 kB" in output
+
+
+def test_review_states_large_storage(tmp_path):
+    clients = ("alder", "cedar", "elm")
+    members = MemberFolders(tmp_path, clients)
+    create(tmp_path, *PROTECTED, "--rounds", 1000, initial=INITIAL)
+    changes = [f"--set=client.{client}.examples=400" for client in clients]
+    draft = tmp_path / "loop/federation.toml"
+    run_successfully("start", draft, "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *changes)
+    review = " ".join(members.approve("alder").output.split())
+    assert "800 MB at each site" in review
+    assert "`fedbucket client prune` leaves 800 kB" in review
 
 
 def test_start_is_silent_about_small_storage(tmp_path):
