@@ -65,6 +65,7 @@ class _Download:
     key: str
     version: str
     content: bytes
+    sha256: str
 
 
 class Connection:
@@ -170,7 +171,7 @@ class Connection:
         if finished is None:
             raise RunStopped(f"{self.study} has not ended, so it has no final model: iterate over rounds() first")
         content = self._read_model(finished.round)
-        if sha256(content) != finished.sha256:
+        if self._digest(content) != finished.sha256:
             raise InvalidTensorFile(f"the final model of {self.study} does not have the SHA-256 in finished.json")
         self._warn_of_poor_fit(finished.round)
         return GlobalModel(finished.round, content)
@@ -239,7 +240,7 @@ class Connection:
                 "create a study with `--epsilon 4 --protect example`. Nothing was charged or sent"
             )
         try:
-            return self._release(round_.number, sha256(round_.content), learn, metrics, measure)
+            return self._release(round_.number, self._digest(round_.content), learn, metrics, measure)
         except RoundClosed:
             self._missed_round = round_.number
             round_label = self._name_round(round_.number)
@@ -389,6 +390,13 @@ class Connection:
         next_model = keys.Model(self.study, self._submitted_round + 1)
         return not exists(self._parent, str(unmask_answer)) and not exists(self._parent, str(next_model))
 
+    def _digest(self, model: bytes) -> str:
+        """Return a global model's SHA-256, without hashing the last download again."""
+        download = self._download
+        if download is not None and download.content is model:
+            return download.sha256
+        return sha256(model)
+
     def _find_download(self, number: int, model_sha256: str) -> bytes | None:
         """Return a global model from the last download; None if that was another model, or the object was replaced."""
         download = self._download
@@ -396,7 +404,7 @@ class Connection:
             return None
         with suppress(NotFound):  # the model of a closed round may have expired
             is_current = self._parent.stat(download.key).version == download.version
-            if is_current and sha256(download.content) == model_sha256:
+            if is_current and download.sha256 == model_sha256:
                 return download.content
         return None
 
@@ -406,7 +414,7 @@ class Connection:
         version = self._parent.stat(key).version
         content = self._parent.read(key, limit=ANY_SIZE)
         self._agreed_tensors.check(self._parent, number, layout.layout_of(content))
-        self._download = _Download(key, version, content)
+        self._download = _Download(key, version, content, sha256(content))
 
         weights = layout.load(content)
         are_finite = all(np.isfinite(array).all() for array in weights.values())

@@ -17,7 +17,6 @@ from fedbucket.deployment.connect.gradient_function import Gradients
 from fedbucket.deployment.connect.gradients import DEFAULT_BATCH_SIZE, take_step
 from fedbucket.deployment.connect.trees import Arrays
 from fedbucket.deployment.connect.weights import GlobalModel
-from fedbucket.protocol.documents import sha256
 
 if TYPE_CHECKING:
     from fedbucket.deployment.connect.connection import Connection
@@ -159,4 +158,4 @@ class Round(GlobalModel):
         Example:
             round.submit(model.state_dict())
         """
-        return self.connection.submit(self.number, sha256(self.content), weights, metrics=metrics)
+        return self.connection.submit(self.number, self.connection._digest(self.content), weights, metrics=metrics)
