@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
 
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import FedbucketError
 
 OUT_OF_MEMORY = "the data or the model do not fit in memory: use fewer rows or columns, or a machine with more memory"
@@ -30,6 +31,7 @@ _LIBRARIES: Mapping[str, Sequence[str]] = {
     "emulators": ("gcp_storage_emulator", "functions_framework", "tomli_w", "moto", "scipy", *_REPORT, "filelock"),
 }
 """The import names of the packages to check for each optional extra of pyproject.toml."""
+_LONG_WINDOWS_PATH = 248  # characters: the default limit for a folder
 
 
 @contextmanager
@@ -57,6 +59,8 @@ def wrap_user_errors(extra: str | None = None) -> Iterator[None]:
     except OSError as error:
         if error.filename and error.strerror:
             message = f"{error.filename}: {error.strerror}"
+            if system.WINDOWS and len(str(error.filename)) >= _LONG_WINDOWS_PATH:
+                message += ". The path may be too long: use a shorter folder, or enable long paths in Windows"
         else:
             message = str(error)
         raise FedbucketError(message) from error
@@ -64,6 +68,8 @@ def wrap_user_errors(extra: str | None = None) -> Iterator[None]:
 
 def require_extra(extra: str) -> None:
     """Raise FedbucketError unless the libraries of an extra are installed."""
+    if extra == "emulators":
+        system.refuse_on_windows("Emulating a cloud")
     for library in _LIBRARIES[extra]:
         if find_spec(library) is None:
             raise FedbucketError(_describe_missing(library, extra))

@@ -12,8 +12,10 @@ from pathlib import Path, PurePath, PurePosixPath
 
 from fedbucket.aliases import renamed_arguments
 from fedbucket.client.private_state import make_private
+from fedbucket.protocol import system
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import AccessDenied, NotFound, SettingsError
+from fedbucket.protocol.file_names import require_file_name
 from fedbucket.protocol.settings import ClientSettings, Identity
 from fedbucket.protocol.stores import ObjectInfo, Store, open_store
 from fedbucket.protocol.stores.cloud import CloudStore
@@ -270,6 +272,7 @@ def _check_path(name: str) -> None:
         is_file_name = PurePath(part).name == part and "\0" not in part
         if is_reserved or not is_file_name or len(part.encode()) > _MAX_NAME_BYTES:
             raise ValueError(f"the object name {name!r} cannot be a local path: rename it")
+        require_file_name(part)
 
 
 def _download_atomically(
@@ -291,7 +294,7 @@ def _download_atomically(
             else:
                 (staged_copy / path).touch(exist_ok=False)
         try:
-            staged_copy.rename(copy)
+            system.retry_while_busy(lambda: staged_copy.rename(copy))
         except OSError:
             if not copy.exists():  # otherwise another process finished the same copy first
                 raise

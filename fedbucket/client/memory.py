@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+from fedbucket.protocol import system
+
 _LIMIT_FILES = ("memory.max", "memory/memory.limit_in_bytes")  # the memory limit in cgroup v2 and in cgroup v1
 
 
@@ -12,7 +14,7 @@ def memory_bytes(groups: Path = Path("/sys/fs/cgroup")) -> int:
     Args:
         groups: where Linux shows the container's control group.
     """
-    available = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    available = system.physical_memory()
     for name in _LIMIT_FILES:
         limit_file = groups / name
         if not os.access(limit_file, os.R_OK):

@@ -4,13 +4,15 @@ import logging
 import os
 import shlex
 import stat
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from fedbucket.protocol import keys
+from fedbucket.protocol import keys, system
 from fedbucket.protocol.errors import SettingsError, StoreError
+from fedbucket.protocol.file_names import is_system_file
 from fedbucket.protocol.settings import ClientSettings, Identity
 from fedbucket.protocol.stores import PrunableStore, Store, Writer, exists, open_store
 from fedbucket.protocol.stores.file import TEMPORARY, FileStore
@@ -79,9 +81,9 @@ def _restrict_to_owner(folder: Path) -> None:
     mode = stat.S_IMODE(status.st_mode)
     is_private = not mode & _GROUP_AND_OTHER_BITS
     is_world_writable = mode & stat.S_IWOTH
-    if is_private or is_world_writable or status.st_uid != os.geteuid():
+    if is_private or is_world_writable or str(status.st_uid) != system.user_id():
         return
-    names = {entry.name for entry in folder.iterdir()}
+    names = {entry.name for entry in folder.iterdir() if not is_system_file(entry.name)}
     holds_state = TEMPORARY in names or "ledger" in names  # the store creates `TEMPORARY` at its first write
     if not names or holds_state:
         folder.chmod(_FOLDER_MODE)
@@ -98,7 +100,7 @@ def make_private(folder: Path) -> None:
     except FileExistsError:
         return  # another process created it, or it is a file, which the store reports
     folder.chmod(_FOLDER_MODE)
-    _sync_folder(folder.parent)
+    system.flush_folder(folder.parent)
 
 
 class PrivateFolder(FileStore):
@@ -118,7 +120,7 @@ class PrivateFolder(FileStore):
     def _entries(self, folder: str) -> Iterator[os.DirEntry[str]]:
         self._require_no_link(folder)
         for entry in super()._entries(folder):
-            if entry.is_symlink():
+            if system.is_link(entry):
                 self._require_no_link(entry.path)  # always raises here
             yield entry
 
@@ -129,26 +131,19 @@ class PrivateFolder(FileStore):
 
     def _finish(self, file: BinaryIO) -> None:
         """Make a completely written file owner-only, and flush it to disk."""
-        os.fchmod(file.fileno(), _FILE_MODE)
+        if sys.platform != "win32":  # there, a file inherits its folder's access list
+            os.fchmod(file.fileno(), _FILE_MODE)
         super()._finish(file)
 
     def _require_no_link(self, path: str) -> None:
         """Raise StoreError if `path` passes through a symbolic link, whose target others might control."""
         root = str(self.root)
         below_root = path[len(root) :]  # such as "/ledger/data"
-        _, *names_below_root = below_root.split("/")
+        _, *names_below_root = below_root.replace(os.sep, "/").split("/")
         prefix = root
         for name in names_below_root:
             prefix = f"{prefix}/{name}"
-            if Path(prefix).is_symlink():
+            if system.is_link(Path(prefix)):
                 raise StoreError(
                     f"{prefix}: a symbolic link, which private state does not follow; replace the link with its target"
                 )
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

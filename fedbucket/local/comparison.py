@@ -6,7 +6,6 @@ recompute them.
 """
 
 from collections.abc import Mapping, Sequence
-from concurrent.futures import as_completed
 from typing import Any
 
 from pydantic import Field
@@ -14,7 +13,7 @@ from pydantic import Field
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS
 from fedbucket.learners.results.scores import ConstantScores, Scores, ScoresBySet, average, gains
-from fedbucket.local.executor import Executor, value_of
+from fedbucket.local.executor import Executor, value_of, wait_for_any
 from fedbucket.local.own_baselines import OwnScores
 from fedbucket.local.progress import Progress
 from fedbucket.protocol.documents import Document
@@ -114,7 +113,10 @@ def _train_baselines(
     jobs = {pool.submit("baseline", list(roster), seconds / 2): _POOLED}  # first, because it takes longest
     jobs |= {pool.submit("baseline", [client], seconds_per_client): client for client in roster}
     scores = {}
-    for number, future in enumerate(as_completed(jobs), start=1):
+    pending = set(jobs)
+    for number in range(1, len(jobs) + 1):
+        future = wait_for_any(pending).pop()
+        pending.discard(future)
         scores[jobs[future]] = value_of(future)
         progress.step(_BASELINE_STAGE, number, len(jobs))
     progress.end()

@@ -2,23 +2,26 @@
 
 import logging
 import os
-import signal
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Collection
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from multiprocessing import parent_process
 from typing import Any, Self
 
 from fedbucket.aliases import renamed_arguments
 from fedbucket.client.memory import memory_bytes
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.system import deferring_interrupts as deferring_interrupts
 
 log = logging.getLogger(__name__)
 
+_LONGEST_WAIT = 0.5  # seconds; on Windows, Ctrl-C takes effect only after a wait for a job has ended
+_MAX_WORKERS_ON_WINDOWS = 61  # the limit of ProcessPoolExecutor
 # A worker's memory, in multiples of the model's size: files, weights, gradients, momentum, and float64 sums and noise.
 _MODEL_COPIES = 12
 _OVERHEAD_BYTES = 2**28  # per worker: its share of torch, and the activations of a typical batch
@@ -92,8 +95,17 @@ class Executor(AbstractContextManager["Executor"], ABC):
         return value_of(self.submit(method, *arguments))
 
 
+def wait_for_any(futures: Collection[Future[JobResult]]) -> set[Future[JobResult]]:
+    """Return the finished jobs as soon as there is one."""
+    while True:
+        done, pending = wait(futures, _LONGEST_WAIT, FIRST_COMPLETED)
+        if done or not pending:
+            return done
+
+
 def value_of(future: Future[JobResult]) -> Any:
     """Wait for a job and return its value; raises RunStopped if it failed, or its worker process died."""
+    wait_for_any([future])
     try:
         outcome = future.result()
     except BrokenProcessPool as error:
@@ -120,6 +132,8 @@ def count_workers_within_memory(workers: int, model: int, base: int) -> int:
 def count_useful_workers(clients: int, limit: int | None) -> int:
     """Return one worker per client, but no more than there are cores or than `limit` allows."""
     workers = min(clients, cores())
+    if system.WINDOWS:
+        workers = min(workers, _MAX_WORKERS_ON_WINDOWS)
     if limit:
         workers = min(workers, limit)
     return max(1, workers)
@@ -130,16 +144,6 @@ def cores() -> int:
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
-
-
-@contextmanager
-def deferring_interrupts() -> Iterator[None]:
-    """Defer Ctrl-C until the block ends. A process that is started meanwhile never receives it."""
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def die_with_parent() -> None:

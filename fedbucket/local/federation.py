@@ -26,7 +26,7 @@ from fedbucket.client.consent import bind_settings
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.local.delivery import MAX_ATTEMPTS, Delivery, Queue
 from fedbucket.local.disk_limit import DiskLimit
-from fedbucket.local.executor import Executor, JobResult, cores
+from fedbucket.local.executor import Executor, JobResult, cores, wait_for_any
 from fedbucket.local.notifying_store import NotifyingStore
 from fedbucket.local.preflight import check_clients
 from fedbucket.local.progress import Progress
@@ -327,8 +327,10 @@ class LocalFederation:
             time.sleep(timeout)
             return
         # While jobs run, only a queued event limits the wait, and the timer does not.
-        job_timeout = timeout if self._queue.next_due else None  # None waits until a job ends
-        done, _ = wait(futures, job_timeout, FIRST_COMPLETED)
+        if self._queue.next_due:
+            done, _ = wait(futures, timeout, FIRST_COMPLETED)
+        else:
+            done = wait_for_any(futures)
         for future in done:
             if future in self._evaluation_jobs:
                 self._on_evaluation_done(future)

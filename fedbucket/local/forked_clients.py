@@ -70,7 +70,8 @@ class Fork:
         self._jobs = jobs
         self._connection, child_end = Pipe(duplex=True)  # a pair of sockets, which is faster than a pipe
         job_arguments = [arguments for _, arguments in jobs]
-        self._process = get_context("fork").Process(target=_run_jobs, args=(worker, run, job_arguments, child_end))
+        context: Any = get_context("fork")  # the type stubs for Windows lack this context
+        self._process = context.Process(target=_run_jobs, args=(worker, run, job_arguments, child_end))
         self._process.start()
         child_end.close()
 
@@ -78,7 +79,7 @@ class Fork:
         """Wait for the fork, and create its clients' objects in this process."""
         try:
             outcomes, created, sizes = self._connection.recv()
-            contents = _receive_objects(self._connection, sizes)
+            contents = _receive_objects(self._connection.fileno(), sizes)
         except (EOFError, OSError):
             for future, _ in self._jobs:
                 future.set_exception(BrokenProcessPool("a fork of this process died"))
@@ -96,9 +97,9 @@ class Fork:
         self._connection.close()
 
 
-def _receive_objects(connection: Connection, sizes: Sequence[int]) -> list[bytes]:
+def _receive_objects(descriptor: int, sizes: Sequence[int]) -> list[bytes]:
     """Read objects of these sizes without further copying; raises EOFError if the fork died while sending them."""
-    with open(connection.fileno(), "rb", closefd=False) as file:
+    with open(descriptor, "rb", closefd=False) as file:
         contents = [file.read(size) for size in sizes]
     if sum(map(len, contents)) < sum(sizes):
         raise EOFError

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -13,7 +14,6 @@ from multiprocessing import get_context
 from multiprocessing.context import BaseContext
 from multiprocessing.forkserver import ensure_running
 from multiprocessing.process import BaseProcess
-from socket import AF_UNIX, socket
 from tempfile import TemporaryDirectory
 from types import ModuleType, TracebackType
 from typing import Any, cast
@@ -161,8 +161,10 @@ def _can_create_socket() -> bool:
 
     That fails if the folder's path is too long, or if its file system does not support sockets.
     """
+    if sys.platform == "win32":
+        return False
     try:
-        with TemporaryDirectory(prefix="pymp-") as folder, socket(AF_UNIX) as listener:
+        with TemporaryDirectory(prefix="pymp-") as folder, socket.socket(socket.AF_UNIX) as listener:
             listener.bind(f"{folder}/{_SOCKET_NAME}")
     except OSError:
         return False

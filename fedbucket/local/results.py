@@ -5,7 +5,6 @@ The *baselines* are the models for comparison: one trained on the pooled rows, a
 """
 
 import logging
-import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
@@ -28,7 +27,7 @@ from fedbucket.local.executor import Executor
 from fedbucket.local.progress import Progress
 from fedbucket.local.row_counts import count_local_rows
 from fedbucket.local.tuning import is_near_constant, measure_gradients
-from fedbucket.protocol import keys
+from fedbucket.protocol import keys, system
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.records import Best, Finished
@@ -266,7 +265,7 @@ def _add_task(summary: RunSummary, federation: FederationFolder, run: RunFolder)
     if agreement.task in BUILT_IN:
         summary.task = run.summary.name
     else:
-        summary.task = os.path.relpath(path, run.path)
+        summary.task = system.portable_path(path, run.path)
     if path.is_dir():  # the task is a folder of files
         summary.task += "/"
     summary.task_sha256 = read_task_files(path).sha256 if is_task(path) else None

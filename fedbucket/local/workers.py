@@ -21,6 +21,7 @@ from fedbucket.local.executor import JobResult, die_with_parent
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.notifying_store import NotifyingStore
 from fedbucket.local.progress import log_above_progress_line
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import (
     ConsentRefused,
     FedbucketError,
@@ -126,6 +127,7 @@ def initialize(federation: FederationFolder, run: RunFolder, environment: dict[s
     os.environ.clear()  # an earlier run may have started the fork server, with a different environment
     os.environ.update(environment)
     os.dup2(2, 1)  # a task's output goes to standard error, so that `fedbucket run --json` prints only JSON
+    system.use_unicode_output()
     np.random.seed()  # otherwise the tasks of all workers, which are forks of one process, would draw the same numbers
     share_accountant_cache(run.accounting)
     log_above_progress_line()

@@ -49,6 +49,7 @@ _EXCLUDED_FOLDERS = {
     "client": ("fedbucket/tables/sql/",),
 }
 _EPOCH = (1980, 1, 1, 0, 0, 0)  # the earliest date that a zip can store
+_ZIP_UNIX = 3
 _ZIP_FILE_MODE = 0o644 << 16  # a zip keeps Unix permissions in the high 16 bits
 
 _Entry = tuple[str, Path | bytes]  # a name in the zip, and its file or content
@@ -223,6 +224,7 @@ def _write_zip(path: Path, entries: list[_Entry], extra_requirements: bytes) -> 
     with ZipFile(path, "w") as zip_:
         for name, source in sorted(entries, key=lambda entry: entry[0]):
             info = ZipInfo(name, _EPOCH)
+            info.create_system = _ZIP_UNIX  # so that the mode applies, and Windows builds the same zip
             info.external_attr = _ZIP_FILE_MODE
             if isinstance(source, bytes):
                 content = source

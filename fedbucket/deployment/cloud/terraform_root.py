@@ -23,6 +23,7 @@ from typing import Any, Literal
 
 from fedbucket.deployment.cloud.prerequisites import require_azure_cli
 from fedbucket.files import replacing
+from fedbucket.protocol import system
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import Count
@@ -162,6 +163,7 @@ class Root:
         Args:
             after_init: called between the two, when the outputs of the last apply can be read.
         """
+        system.refuse_on_windows("Applying a Terraform root")  # the modules run shell scripts
         if self.is_in_azure():
             require_azure_cli()
         self._run("init")
@@ -236,7 +238,9 @@ class Root:
     def _run(self, *arguments: str, capture: bool = False) -> str:
         command = self._command(*arguments)
         try:
-            process = subprocess.run(command, stdout=subprocess.PIPE if capture else None, text=True, check=False)
+            process = subprocess.run(
+                command, stdout=subprocess.PIPE if capture else None, encoding="utf-8", check=False
+            )
         except FileNotFoundError:
             raise SettingsError("terraform", ["is not installed: install version 1.11 or later, and rerun"]) from None
         if process.returncode:

@@ -8,8 +8,6 @@ on one machine, they bind to loopback instead, and exchange their addresses in a
 """
 
 import logging
-import os
-import stat
 import sys
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
@@ -21,7 +19,7 @@ from fedbucket.client import consent
 from fedbucket.client.consortium.approvals import Approval
 from fedbucket.client.consortium.tasks import Installed, find_task, list_approvable_files
 from fedbucket.client.privacy.noise import system_uniforms
-from fedbucket.protocol import keys
+from fedbucket.protocol import keys, system
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import ConsentRefused, SettingsError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
@@ -60,6 +58,7 @@ def find_launch(environment: Mapping[str, str]) -> Launch | None:
     """Read torchrun's environment variables; None for a single process. Raises SettingsError for invalid ones."""
     if "RANK" not in environment or environment.get("WORLD_SIZE", "1") == "1":
         return None
+    system.refuse_on_windows("Training under torchrun")
     names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
     for name in names:
         if not environment.get(name, "").isdecimal():
@@ -92,11 +91,7 @@ def choose_rendezvous(launch: Launch, settings: Torchrun, environment: Mapping[s
 
 
 def _is_private(folder: Path) -> bool:
-    if not folder.is_dir():
-        return False
-    status = folder.stat()
-    is_open_to_others = bool(status.st_mode & (stat.S_IRWXG | stat.S_IRWXO))
-    return status.st_uid == os.geteuid() and not is_open_to_others
+    return folder.is_dir() and system.is_private(folder.resolve())
 
 
 def join_ranks(launch: Launch, client: ClientSettings, environment: MutableMapping[str, str]) -> "RankGroup":

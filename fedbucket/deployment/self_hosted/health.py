@@ -17,6 +17,7 @@ from typing import Self
 from fedbucket.client.private_state import make_private
 from fedbucket.deployment.self_hosted.polling import SHORTEST_PAUSE
 from fedbucket.files import replacing
+from fedbucket.protocol import system
 from fedbucket.protocol.documents import Document, sha256
 from fedbucket.protocol.errors import InvalidDocument
 from fedbucket.protocol.settings import ClientSettings
@@ -86,24 +87,20 @@ class HealthFolder:
     def mark_running(self) -> Iterator[None]:
         """Hold the lock that `is_running` checks. The operating system releases it even if the process is killed."""
         with ExitStack() as stack:
-            with suppress(OSError, ImportError):  # without a writable home, or on Windows
-                import fcntl
-
+            with suppress(OSError):  # without a writable home
                 make_private(self.path)
                 lock = stack.enter_context((self.path / "running").open("a"))
-                fcntl.flock(lock, fcntl.LOCK_SH)
+                system.lock(lock, is_shared=True)
             yield
 
     def is_running(self) -> bool:
         """Return whether a process holds the lock."""
         try:
-            import fcntl
-
             with (self.path / "running").open() as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                system.lock(lock, waits=False)
         except BlockingIOError:  # another process holds the lock
             return True
-        except (OSError, ImportError):
+        except OSError:
             return False
         return False  # the exclusive lock was granted, so no client holds one
 
@@ -204,4 +201,5 @@ def _read_stamp(path: Path) -> tuple[int, int, int] | None:
         status = path.stat()
     except (OSError, ValueError):
         return None
-    return status.st_ino, status.st_size, status.st_ctime_ns
+    changed = status.st_mtime_ns if system.WINDOWS else status.st_ctime_ns  # its ctime is the time of creation
+    return status.st_ino, status.st_size, changed

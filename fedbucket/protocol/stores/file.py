@@ -6,6 +6,9 @@ gives the same atomic create-only semantics as cloud stores. Temporary files are
 An object's version consists of its file's inode, ctime, mtime and size: a writer can reset the mtime, but not the
 ctime. The version is still marked `forgeable`, because a write through a memory mapping may change the content without
 changing any of these.
+
+Windows has no such ctime, and its folders are not synced. So only local runs use this store there, and `open_url`
+refuses a folder as a shared bucket or as a site's real state.
 """
 
 import errno
@@ -19,18 +22,23 @@ from copy import copy
 from functools import partial
 from io import FileIO
 from pathlib import Path
-from typing import BinaryIO, Self
+from typing import BinaryIO, Self, TypeVar
 from urllib.parse import unquote, urlsplit
 
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import AccessDenied, AlreadyExists, NotFound, ObjectTooLarge, StoreError, VersionMismatch
+from fedbucket.protocol.file_names import is_system_file
 from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
 
 TEMPORARY = ".tmp"
 _DISK_FULL_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+_NO_LINK_ERRORS = {errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS}
 # Seconds to wait for a new file to lose its temporary name (`_read_settled_status`). If it still has two hard links
 # after that, its creator has crashed or a backup links to it.
 _LINK_TIMEOUT = 0.1
 _POLL_INTERVAL = 0.001  # seconds between polls
+
+_Result = TypeVar("_Result")
 
 
 def open_url(url: str, bucket: str, prefix: str, identity: None) -> "FileStore":
@@ -38,6 +46,7 @@ def open_url(url: str, bucket: str, prefix: str, identity: None) -> "FileStore":
 
     The other arguments are unused. They belong to the signature that every store's `open_url` has.
     """
+    system.refuse_on_windows(f"{url}: a folder as a bucket or as private state", "a cloud bucket")
     parts = urlsplit(url)
     is_path = parts.path.startswith("/") and not parts.query and not parts.fragment  # '#' and '?' are written %23, %3F
     if parts.netloc not in ("", "localhost") or not is_path:
@@ -57,12 +66,12 @@ class FileStore:
     _is_forgeable = True  # whether an object's content can change while its version stays the same
 
     def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:  # noqa: TID251 - the store's clock
-        self.root = root.absolute()
-        self.url = self.root.as_uri()
+        self.root = system.without_length_limit(root)
+        self.url = root.absolute().as_uri()
         self._clock = clock
 
     def create(self, key: str, data: bytes) -> str:
-        if self._path(key).exists():  # only a shortcut; the atomic check is `os.link` in `_name`
+        if self._path(key).exists():  # only a shortcut; the atomic check is in `_name`
             raise AlreadyExists(f"{key} in {self.url}")
         with self.writer(key, len(data)) as out:
             out.write(data)
@@ -119,7 +128,7 @@ class FileStore:
         folder, _, name_prefix = check_prefix(prefix).rpartition("/")
         for key in sorted(self._keys(str(self.root / folder), name_prefix)):
             with suppress(FileNotFoundError):  # removed since it was found
-                yield self._info(key, _read_settled_status(partial(os.stat, f"{self.root}/{key}")))
+                yield self._info(key, _read_settled_status(partial(os.stat, self._locate(key))))
 
     def folders(self) -> Iterator[str]:
         for folder in sorted(self.root.glob("*/")):
@@ -130,7 +139,7 @@ class FileStore:
         # Remove the temporary files first. After a crash in between, the object is still listed and is removed again.
         self._remove_temporary_files(key)
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
-            self._path(key).unlink()
+            _access_file(self._path(key), Path.unlink)
             self._sync_names(self._path(key).parent)
 
     def _remove_temporary_files(self, key: str) -> None:
@@ -148,11 +157,11 @@ class FileStore:
         for entry in self._entries(folder):
             if not entry.name.startswith(name_prefix):
                 continue
-            key = entry.path[root_length:]  # the path relative to the root
+            key = entry.path[root_length:].replace(os.sep, "/")  # the path relative to the root
             if entry.is_dir(follow_symlinks=False):
                 yield from self._keys(entry.path)
                 continue
-            is_listed_name = self._lists_any_name or is_key(key)
+            is_listed_name = self._lists_any_name or (is_key(key) and not is_system_file(key))
             if is_listed_name and entry.is_file():
                 yield key
 
@@ -161,6 +170,10 @@ class FileStore:
         with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as entries:
             yield from entries
 
+    def _locate(self, name: str) -> str:
+        """Return the path of a listed file, whose name need not be a key."""
+        return f"{self.root}/{name}".replace("/", os.sep)
+
     def _path(self, key: str) -> Path:
         return self.root / check_key(key)
 
@@ -168,7 +181,7 @@ class FileStore:
     def _open(self, key: str, version: str | None) -> Iterator[FileIO]:
         """Yield an object's open file; raises VersionMismatch if it lacks `version`, or changes during the block."""
         try:
-            file = self._path(key).open("rb", buffering=0)
+            file = _access_file(self._path(key), lambda path: path.open("rb", buffering=0))
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
             raise NotFound(f"{key} in {self.url}: there is no such object") from error
         except PermissionError as error:
@@ -187,7 +200,7 @@ class FileStore:
         """Stamp a completely written file with the store's time, and flush it to disk."""
         file.flush()
         now = self._clock()
-        os.utime(file.fileno(), (now, now))
+        os.utime(file.name if system.WINDOWS else file.fileno(), (now, now))
         self._sync(file.fileno())
 
     def _name(self, temporary: Path, path: Path) -> None:
@@ -197,10 +210,9 @@ class FileStore:
         except (FileExistsError, NotADirectoryError) as error:
             raise StoreError(f"{path}: expected a folder where there is a file") from error
         try:
-            os.link(temporary, path)
+            _rename_exclusively(temporary, path)
         except FileExistsError as error:
-            raise AlreadyExists(f"{path.relative_to(self.root)} in {self.url}") from error
-        temporary.unlink()  # immediately, because readers wait for it: see `_read_settled_status`
+            raise AlreadyExists(f"{path.relative_to(self.root).as_posix()} in {self.url}") from error
         self._sync_names(path.parent)
 
     def _make_folder(self, folder: Path) -> None:
@@ -211,18 +223,41 @@ class FileStore:
 
     def _sync_names(self, folder: Path) -> None:
         # A file's fsync makes its content durable. Its name is durable only after its folder's fsync.
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            self._sync(descriptor)
-        finally:
-            os.close(descriptor)
+        system.flush_folder(folder, self._sync)
 
     def _sync(self, descriptor: int) -> None:
         """Flush a file or folder to disk."""
-        os.fsync(descriptor)
+        system.flush(descriptor)
 
     def _info(self, key: str, status: os.stat_result) -> ObjectInfo:
         return ObjectInfo(key, status.st_size, _version(status), status.st_mtime, self._clock(), self._is_forgeable)
+
+
+def _access_file(path: Path, operation: Callable[[Path], _Result]) -> _Result:
+    """Apply an operation to a file; raises IsADirectoryError for a folder, which only Linux always does by itself."""
+    try:
+        return operation(path)
+    except PermissionError as error:
+        if os.path.isdir(path):  # noqa: PTH112 - pathlib raises for a path that this user may not access
+            raise IsADirectoryError(path) from error
+    return system.retry_while_busy(partial(operation, path))
+
+
+def _rename_exclusively(temporary: Path, path: Path) -> None:
+    """Rename a file atomically; raises FileExistsError if the name is taken."""
+    if system.WINDOWS:  # there, renaming never replaces a file
+        system.retry_while_busy(partial(temporary.rename, path))
+        return
+    try:
+        os.link(temporary, path)
+    except OSError as error:
+        if error.errno not in _NO_LINK_ERRORS:
+            raise
+        raise StoreError(
+            f"{path.parent}: cannot create a hard link ({error.strerror}), which a bucket in a folder needs. exFAT "
+            "drives and some network shares have none: use a folder on another disk"
+        ) from error
+    temporary.unlink()  # immediately, because readers wait for it: see `_read_settled_status`
 
 
 def _temporary_prefix(key: str) -> str:
@@ -248,4 +283,6 @@ def _read_settled_status(read_status: Callable[[], os.stat_result]) -> os.stat_r
 
 
 def _version(status: os.stat_result) -> str:
+    if system.WINDOWS:  # `stat` and `fstat` disagree on the ctime
+        return f"{status.st_ino}-{status.st_mtime_ns}-{status.st_size}"
     return f"{status.st_ino}-{status.st_ctime_ns}-{status.st_mtime_ns}-{status.st_size}"

@@ -86,11 +86,13 @@ class ParentBucket(RunBucket):
 
 def _try_reflink(source: Path, out: BinaryIO, data: bytes) -> bool:
     """Clone `source` into the new file `out`; return whether `out` now holds `data`. Otherwise it is left empty."""
-    from fcntl import ioctl  # imported lazily, so that on Windows the command can start and report that it cannot run
+    if sys.platform != "linux":
+        return False
+    import fcntl
 
     try:
         with source.open("rb") as file:
-            ioctl(out, _FICLONE, file.fileno())
+            fcntl.ioctl(out, _FICLONE, file.fileno())
         is_same = Path(out.name).read_bytes() == data
     except OSError:  # most file systems have no reflinks
         is_same = False

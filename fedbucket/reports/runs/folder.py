@@ -22,8 +22,10 @@ from fedbucket.client.private_state import PrivateFolder, open_state
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.kind import Functions, ModelKind
 from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol import system
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import ConsentRefused, SettingsError
+from fedbucket.protocol.file_names import list_matching, require_file_name
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import (
     ClientSettings,
@@ -168,8 +170,8 @@ class RunFolder:
     def create(self) -> None:
         """Create the run's folder if it is missing, and make the private state readable only by its owner."""
         self.path.mkdir(parents=True, exist_ok=True)
-        self.private.mkdir(exist_ok=True)
-        self.private.chmod(0o700)  # also for a run that an earlier version started
+        self.private.mkdir(0o700, exist_ok=True)
+        system.restrict_to_owner(self.private)  # also for a run that an earlier version started
 
     def check_capacity(self, size: int) -> None:
         """Let a subclass check that its buckets can hold `size` bytes.
@@ -211,6 +213,8 @@ def read_folder(federation: Path, changes: Mapping[str, Any] | None = None) -> F
         ConsentRefused: clients on the roster do not agree. Lists all of them.
     """
     settings, notices = read_changed_federation(federation, changes or {})
+    for name in (settings.name, *settings.roster):  # each becomes a folder of the run
+        require_file_name(name)
     folder = federation.resolve().parent
     files = _read_clients(folder / _CLIENTS, settings.roster)
     roster = set(settings.roster)
@@ -233,7 +237,7 @@ def find_client_files(federation: Path, settings: FederationSettings) -> dict[st
 
 def _read_clients(folder: Path, roster: Sequence[str]) -> dict[Path, ClientSettings]:
     """Return the settings in each client file; raises SettingsError unless each client on the roster has one file."""
-    files = {path: read_client(path) for path in sorted(folder.glob("*.toml"))}
+    files = {path: read_client(path) for path in list_matching(folder, "*.toml")}
     names_by_id: dict[str, list[str]] = {}
     for path, settings in files.items():
         names_by_id.setdefault(settings.id, []).append(path.name)

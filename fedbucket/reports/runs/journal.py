@@ -46,7 +46,7 @@ class Journal:
         lines = read_rounds(self.path)[:closed_rounds]  # after a power failure, the log may be ahead of the bucket
         with replacing(self.path) as draft:
             json_lines = [json.dumps(line) + "\n" for line in lines]
-            draft.write_text("".join(json_lines))  # drops a truncated last line
+            draft.write_text("".join(json_lines), encoding="utf-8")  # drops a truncated last line
         self._next_round = len(lines)
         self.offset = max((end for _, _, _, end in list_spans(lines)), default=0.0)
 
@@ -68,7 +68,7 @@ class Journal:
             metrics: the test set's metrics of the model that the round produced; empty without a test set.
         """
         self._pending_metrics[round_] = metrics
-        with self.path.open("a") as file:
+        with self.path.open("a", encoding="utf-8") as file:
             while self._next_round in self._pending_metrics:
                 line = self._build_line(self._next_round, self._pending_metrics.pop(self._next_round))
                 file.write(json.dumps(line) + "\n")
@@ -124,7 +124,7 @@ def read_rounds(path: Path) -> list[dict[str, Any]]:
     """
     if not path.exists():
         return []
-    *lines, _incomplete = path.read_text().split("\n")  # any text after the last newline is only partly written
+    *lines, _incomplete = path.read_text("utf-8").split("\n")  # text after the last newline is only partly written
     try:
         return [json.loads(line) for line in lines]
     except ValueError as error:

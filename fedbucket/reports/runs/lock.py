@@ -2,9 +2,9 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
-from fcntl import LOCK_NB, LOCK_SH, flock
+from contextlib import contextmanager, suppress
 
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.stores.file import TEMPORARY
 from fedbucket.reports.runs.bucket import RunBucket
@@ -42,13 +42,17 @@ def lock_run(run: RunFolder) -> Iterator[None]:
                 release_downloads(run)
     except Timeout as error:
         raise RunStopped(f"{run.path}: another process runs this study; wait for it, or end it") from error
+    finally:
+        if system.WINDOWS:  # there, filelock deletes the file, which `is_interrupted` needs
+            with suppress(OSError):
+                (run.path / _LOCK_FILE).touch()
 
 
 def is_interrupted(run: RunFolder) -> bool:
     """Return whether the run was started, but no process holds its lock now. It may have finished."""
     try:
         with (run.path / _LOCK_FILE).open() as file:
-            flock(file, LOCK_SH | LOCK_NB)  # held until the file is closed; shared, so that others can check too
+            system.lock(file, is_shared=True, waits=False)  # shared, so that others can check too
     except OSError:  # the file is locked, missing or unreadable
         return False
     return True

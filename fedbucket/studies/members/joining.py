@@ -19,7 +19,7 @@ from fedbucket.client.ledger.ledger import Ledger, require_same_unit
 from fedbucket.client.privacy.mechanisms import MECHANISMS
 from fedbucket.client.private_state import lacks_member_state, make_private, open_state
 from fedbucket.files import private_scratch, replacing
-from fedbucket.protocol import keys
+from fedbucket.protocol import keys, system
 from fedbucket.protocol.consortium.invitations import Card, Invitation, canonical_json_bytes
 from fedbucket.protocol.consortium.records import MemberEntry
 from fedbucket.protocol.errors import LedgerError, SettingsError
@@ -128,9 +128,9 @@ def locate_data(draft: Draft, data: str) -> str:
     """Return the value of the setting `data`. A path that is relative or within the draft's folder starts there."""
     is_local_path = not in_bucket(data) and Path(data).exists()
     if is_local_path and not Path(data).is_absolute():
-        return os.path.relpath(Path(data).resolve(), draft.folder)
+        return system.portable_path(Path(data).resolve(), draft.folder)
     if is_local_path and Path(data).is_relative_to(draft.folder):
-        return str(Path(data).relative_to(draft.folder))
+        return Path(data).relative_to(draft.folder).as_posix()
     return data
 
 
@@ -194,6 +194,10 @@ def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
         if current_url is not None:
             _require_unchanged(draft.path, name, current_url, urls[name])
 
+    if any(url.startswith("file:") for url in urls.values()):
+        system.refuse_on_windows(
+            "Private state in a folder", "cloud buckets for --state, --approvals and --masking-keys"
+        )
     draft = draft.with_values(urls)
     distinct_urls = {getattr(draft.settings, name).rstrip("/") for name in DEFAULT_FOLDERS}
     if len(distinct_urls) < len(DEFAULT_FOLDERS):

@@ -12,6 +12,7 @@ from uuid import uuid4
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import BlockLost
 from fedbucket.tables.blocks.plan import WORD_BYTES, RowPlan
 from fedbucket.tables.blocks.scratch import open_private
@@ -102,7 +103,7 @@ def write_block(path: Path, rows: Columns, training: int) -> BlockInfo:
             data = array.tobytes() + padding
             size += file.write(data)
             checksum += int(np.frombuffer(data, np.uint64).sum())
-    unfinished.replace(path)
+    system.retry_while_busy(lambda: unfinished.replace(path))
     return BlockInfo(
         name=path.name,
         training=training,

@@ -10,7 +10,6 @@ import errno
 import hashlib
 import os
 import shutil
-import stat
 import tempfile
 import time
 import weakref
@@ -20,10 +19,8 @@ from pathlib import Path
 from typing import BinaryIO
 from uuid import uuid4
 
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import ScratchError
-
-with suppress(ImportError):  # on Windows, the command line must still start, to say that it needs WSL
-    from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 
 VARIABLE = "FEDBUCKET_SCRATCH"  # the environment variable that sets the default location
 
@@ -39,8 +36,20 @@ _FOLDER_ADVICE = f"name another folder with `scratch` in client.toml or with {VA
 
 def scratch_root(configured: str | Path | None = None) -> Path:
     """Return this user's scratch folder, inside `configured`, $FEDBUCKET_SCRATCH or the system's temporary folder."""
+    system.require_private_folders()
     default = os.environ.get(VARIABLE) or tempfile.gettempdir()  # noqa: TID251 - a per-machine setting, like TMPDIR
-    return Path(configured or default).absolute() / f"fedbucket-{os.geteuid()}"
+    return Path(configured or default).absolute() / f"fedbucket-{system.user_id()}"
+
+
+def create_root(root: Path) -> None:
+    """Create a user's scratch folder if it is missing; raises ScratchError if others can access it."""
+    root.mkdir(0o700, parents=True, exist_ok=True)
+    if not _is_private(root):
+        protection = "is closed to others, on an NTFS drive" if system.WINDOWS else "has mode 700"
+        raise ScratchError(
+            f"{root}: expected a folder that belongs to this user and {protection}, because it holds copies "
+            f"of the data: correct or delete it, or {_FOLDER_ADVICE}"
+        )
 
 
 class Lease:
@@ -56,12 +65,7 @@ class Lease:
     def __init__(self, root: Path, name: str) -> None:
         self.path = root / name
         with explaining_disk_errors(root):
-            root.mkdir(0o700, parents=True, exist_ok=True)
-            if not _is_private(root):
-                raise ScratchError(
-                    f"{root}: expected a folder that belongs to this user and has mode 700, because it holds copies "
-                    f"of the data: correct or delete it, or {_FOLDER_ADVICE}"
-                )
+            create_root(root)
             delete_abandoned(root)
             self._lock = _lock_for_use(self.path)
             # An earlier lease may have kept the folder. Remove its marker, so that a crash now leads to deletion.
@@ -82,7 +86,7 @@ class Lease:
     def writing(self) -> Iterator[None]:
         """Hold the folder's exclusive lock for writing, after waiting for any other writer."""
         with explaining_disk_errors(self.path.parent), open_private(self.path / _WRITING_LOCK) as lock:
-            flock(lock, LOCK_EX)
+            system.lock(lock)
             yield
 
 
@@ -218,17 +222,15 @@ def _delete_if_private_and_unused(folder: Path) -> None:
 
 
 def _is_private(folder: Path) -> bool:
-    status = folder.lstat()
-    is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not is_open_to_others
+    return system.is_private(folder) and folder.is_dir()
 
 
 def _lock_for_use(folder: Path) -> BinaryIO:
     while True:  # another process may be deleting the folder
         folder.mkdir(0o700, exist_ok=True)
         with suppress(FileNotFoundError):
-            lock = open_private(folder / _IN_USE_LOCK)
-            flock(lock, LOCK_SH)
+            lock = system.retry_while_busy(lambda: open_private(folder / _IN_USE_LOCK))
+            system.lock(lock, is_shared=True)
             if _is_current(lock, folder):
                 return lock
             lock.close()
@@ -255,7 +257,7 @@ def _release(folder: Path, lock: BinaryIO, owner_pid: int, is_kept: bool) -> Non
 def _delete_if_unused(folder: Path) -> None:
     with suppress(OSError):  # it is in use, or another process was faster
         with open_private(folder / _IN_USE_LOCK) as lock:
-            flock(lock, LOCK_EX | LOCK_NB)
+            system.lock(lock, waits=False)
             marker = folder / _KEPT_MARKER
             now = time.time()  # noqa: TID251 - the file system's clock
             is_kept = marker.exists() and now - marker.stat().st_mtime < _KEPT_SECONDS
@@ -263,6 +265,8 @@ def _delete_if_unused(folder: Path) -> None:
                 return
             _delete_contents(folder)
             (folder / _WRITING_LOCK).unlink(missing_ok=True)
+            if system.WINDOWS:  # an open file cannot be deleted, so the deletion fails if a new user has opened it
+                lock.close()
             (folder / _IN_USE_LOCK).unlink()
         folder.rmdir()
 

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.tables.blocks.scratch import Lease, explaining_disk_errors, scratch_root
+from fedbucket.protocol import system
+from fedbucket.tables.blocks.scratch import Lease, create_root, explaining_disk_errors, scratch_root
 from fedbucket.tables.formats.sources import scratch_of
 
 
@@ -24,7 +25,10 @@ class SpillFile:
     def __init__(self, source: str | Path) -> None:
         self._root = scratch_root(scratch_of(source))
         with explaining_disk_errors(self._root):
-            self._root.mkdir(0o700, parents=True, exist_ok=True)
+            if system.WINDOWS:  # there, the file has a name while it is open
+                create_root(self._root)
+            else:
+                self._root.mkdir(0o700, parents=True, exist_ok=True)
             self._file = TemporaryFile(dir=self._root, buffering=0)  # noqa: SIM115 - it lasts as long as this object
         weakref.finalize(self, self._file.close)
 

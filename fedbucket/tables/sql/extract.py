@@ -1,6 +1,5 @@
 """Stream a query's result into one Parquet file, for `fedbucket extract`. The file appears only when it is complete."""
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from sqlalchemy import Connection, CursorResult
 from sqlalchemy.exc import OperationalError
 
 from fedbucket.files import private_scratch, replacing
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.stores.cloud import CloudStore
@@ -135,8 +135,8 @@ def _publishing(out: str) -> Iterator[Path]:
         is_new = not Path(out).exists()  # a new file is private, and an existing one keeps its permissions
         with replacing(Path(out), is_private=is_new) as draft:
             yield draft
-            with draft.open("rb") as file:
-                os.fsync(file.fileno())
+            with draft.open("r+b") as file:  # Windows flushes only a file that is open for writing
+                system.flush(file.fileno())
         return
     bucket_url, key = location
     store = open_store(bucket_url)

@@ -3,17 +3,19 @@
 import atexit
 import gc
 import os
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from difflib import get_close_matches
 from importlib import import_module
 from importlib.util import find_spec
+from typing import Any
 
 import click
 from click.shell_completion import CompletionItem
 
 from fedbucket._version import __version__
+from fedbucket.protocol import system
+from fedbucket.protocol.errors import FedbucketError
 from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 from fedbucket.ui.cli.signals import unwinding_on_signals
 
@@ -101,7 +103,6 @@ _COMMAND_FOLDERS = ("study", "output", "consortium", "client", "privacy", "opera
 _REFUSED_UNDER_TORCHRUN = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
 _EXIT_LIKE_CTRL_C = ("run", "emulate", "extract", "console")  # these treat SIGTERM and SIGHUP as Ctrl-C
 _MIN_SIMILARITY = 0.65  # between a mistyped command and a suggestion, as difflib measures it
-_WINDOWS_UNSUPPORTED = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
 
 
 class Commands(click.Group):
@@ -114,6 +115,11 @@ class Commands(click.Group):
     def __init__(self, before: str = "", **options: object) -> None:
         super().__init__(**options)  # type: ignore[arg-type]
         self._prefix = before
+
+    def main(self, *arguments: Any, **options: Any) -> Any:
+        """Run the command line. The output's encoding is set first, because even the help has Greek letters."""
+        system.use_unicode_output()
+        return super().main(*arguments, **options)
 
     def list_commands(self, context: click.Context) -> list[str]:
         """Return the names of this group's commands and subgroups, sorted."""
@@ -217,8 +223,10 @@ def main(context: click.Context) -> None:
     Commands and settings call a site "client", the coordinator "parent", and a study "federation".
     """
     atexit.register(gc.freeze)  # skips a slow last garbage collection of PyTorch's objects
-    if sys.platform == "win32":
-        raise click.ClickException(_WINDOWS_UNSUPPORTED)
+    try:
+        system.require_private_folders()
+    except FedbucketError as error:
+        raise click.ClickException(str(error)) from error
     exits_like_ctrl_c = context.invoked_subcommand in _EXIT_LIKE_CTRL_C
     context.with_resource(unwinding_on_signals(exits_like_ctrl_c))
     _delete_abandoned_copies()

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-# Windows has no SIGHUP. This module must still import there, so that the command can say that Windows is unsupported.
-_ENDING_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
+# Windows has no SIGHUP, and only Windows has SIGBREAK, for Ctrl-Break.
+ENDING_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")]
 _SIGNAL_EXIT_OFFSET = 128  # a shell reports this plus the number of the signal that ended a program
 
 
@@ -42,8 +42,8 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
             received.append(number)
             raise KeyboardInterrupt
 
-    earlier_handlers = {number: signal.getsignal(number) for number in _ENDING_SIGNALS}
-    for number in (signal.SIGTERM, signal.SIGHUP):
+    earlier_handlers = {number: signal.getsignal(number) for number in ENDING_SIGNALS}
+    for number in set(ENDING_SIGNALS) - {signal.SIGINT}:
         if earlier_handlers[number] == signal.SIG_DFL:
             signal.signal(number, interrupt)
     try:
@@ -57,7 +57,7 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
 
 def ignore_further_signals() -> None:
     """Ignore further signals while a command exits, so that they cannot interrupt its clean-up or change its status."""
-    for number in _ENDING_SIGNALS:
+    for number in ENDING_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
         # `unwinding_on_signals` restores the earlier handlers, so ignore the signal again when Python exits.
         atexit.register(signal.signal, number, signal.SIG_IGN)

@@ -10,11 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import cast
 
 import pytest
-from click.testing import CliRunner
 from torch.utils.data import Dataset
 
 from fedbucket import load
@@ -22,7 +20,6 @@ from fedbucket.learners.neural.task import load_task
 from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights import layout
-from fedbucket.ui.cli import main
 from tests.support.patience import WAIT_TIMEOUT
 from tests.support.stores.buckets import contents
 from tests.support.ui.command_line import ROUNDS, fedbucket, model_of, new_federation
@@ -449,22 +446,3 @@ def test_every_command_has_help(tmp_path: Path) -> None:
         ["privacy", "calibrate"],
     ):
         assert "Usage: " in fedbucket(*command, "--help", cwd=tmp_path).stdout
-
-
-def test_the_command_line_imports_where_there_is_no_fcntl(tmp_path, monkeypatch):
-    # Hide other tests' scratch folders. Cleaning them up needs fcntl, but Windows is refused before that step.
-    for variable in ("FEDBUCKET_SCRATCH", "TMPDIR", "XDG_STATE_HOME"):
-        monkeypatch.setenv(variable, str(tmp_path))
-    program = "import sys; sys.modules['fcntl'] = None; from fedbucket.ui.cli import main; main(['run', '--help'])"
-    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert result.stdout.startswith("Usage: ")
-    assert result.stderr == ""
-
-
-def test_windows_gets_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedbucket.ui.cli.sys", SimpleNamespace(platform="win32"))
-    result = CliRunner().invoke(main, ["status", "somewhere"])
-    assert result.exit_code == 1
-    assert result.output.startswith(
-        "Error: fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem"
-    )

@@ -10,6 +10,7 @@ import pytest
 
 from fedbucket.client import data
 from fedbucket.files import replacing
+from fedbucket.protocol import system
 from fedbucket.protocol.stores import open_store
 from fedbucket.tables.blocks import scratch
 from tests.support.patience import WAIT_TIMEOUT
@@ -110,11 +111,11 @@ def test_a_link_beside_an_output_is_not_followed():
 
 
 def test_an_output_is_written_where_nothing_can_be_locked(monkeypatch):
-    def refuse(file, _):
+    def refuse(file, **_):
         file.close()
         raise OSError("no locks available")
 
-    monkeypatch.setattr(scratch, "flock", refuse)
+    monkeypatch.setattr(system, "lock", refuse)
     with replacing(Path("out.csv")) as draft:
         draft.touch()
     assert list_files() == [Path("out.csv")]

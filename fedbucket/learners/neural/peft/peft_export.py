@@ -29,6 +29,7 @@ from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.weights import arrays_of, list_floating
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.model_file import PERSONALIZED, PRIVACY
 from fedbucket.protocol.settings.train import BatchNormChoice
@@ -187,4 +188,4 @@ def _mark_personalized(file: Path, client: str) -> None:
     if file.suffix == ".safetensors":
         metadata = {"format": "pt", PERSONALIZED: client, PRIVACY: NOT_COVERED}
         file.write_bytes(save(load(file.read_bytes()), metadata))
-    file.chmod(0o600)
+    system.restrict_to_owner(file)

@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ from types import TracebackType
 from typing import Self
 
 from fedbucket.local.emulators.hosts.ports import wait_for
+from fedbucket.protocol import system
 
 _QUOTED_LOG_LINES = 15
 
@@ -35,6 +37,7 @@ class Process:
         folder: Path | None = None,
         log: Path | None = None,
     ) -> None:
+        system.refuse_on_windows("Emulating a cloud")  # it has no process groups
         self.name = name
         self._command = command
         self._environment = environment
@@ -92,7 +95,8 @@ class Process:
         """Kill the process and its children, if it is running."""
         if self._process is None:
             return
-        self.signal(signal.SIGKILL)
+        if sys.platform != "win32":
+            self.signal(signal.SIGKILL)
         self._process.wait()
         assert self._process.stdin is not None
         self._process.stdin.close()
@@ -106,7 +110,7 @@ class Process:
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the process and its children, if it is running."""
-        if self._process is not None:
+        if sys.platform != "win32" and self._process is not None:
             with suppress(ProcessLookupError):  # the whole group has already exited
                 os.killpg(self._process.pid, number)
 

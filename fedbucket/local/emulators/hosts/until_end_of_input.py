@@ -11,6 +11,8 @@ import signal
 import sys
 from threading import Thread
 
+assert sys.platform != "win32", "Windows has no process groups"
+
 
 def _kill_group_at_end_of_input() -> None:
     # Read file descriptor 0 directly. Reading sys.stdin holds a lock, which would stay locked in a forked child.

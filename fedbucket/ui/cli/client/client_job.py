@@ -2,7 +2,6 @@
 
 import logging
 import os
-import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -21,7 +20,7 @@ from fedbucket.protocol.settings import client_from_environment
 from fedbucket.protocol.triggers import logs
 from fedbucket.protocol.triggers.dispatch import Side, on_timer
 from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
-from fedbucket.ui.cli.signals import handle_signal
+from fedbucket.ui.cli.signals import ENDING_SIGNALS, handle_signal
 from fedbucket.ui.cli.terminal import plain_errors, watch_for_shutdown
 
 log = logging.getLogger(__name__)
@@ -56,7 +55,7 @@ def _run_rank(launch: Launch) -> None:
         ranks = join_ranks(launch, settings, os.environ)
         if launch.rank != 0:
             # Ignore signals: torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
-            for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            for signal_number in ENDING_SIGNALS:
                 handle_signal(signal_number, lambda *_: None)
             with _open_downloads() as downloads:
                 serve_rank_zero(ranks, launch, settings, Path.cwd(), downloads)

@@ -17,11 +17,13 @@ from fedbucket.deployment.cloud.prerequisites import AZURE_CLI
 from fedbucket.deployment.cloud.terraform_recovery import recover_root, require_members_cards, update_baseline
 from fedbucket.deployment.cloud.terraform_root import Cloud, Record, Root, Side
 from fedbucket.deployment.cloud.terraform_variables import DeploymentTarget
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import validate
 from fedbucket.ui.cli.brief import echo_lines, echo_notice, format_list
 from fedbucket.ui.cli.consortium import cloud_setup
+from fedbucket.ui.cli.terminal import plain_errors
 
 Command = Callable[..., None]
 
@@ -95,6 +97,11 @@ class CloudOptions:
     create_backend: bool = False
     upload: bool = False
     site: str | None = field(default=None, compare=False)  # `join --id`, which is no cloud option
+
+    def __post_init__(self) -> None:
+        if self.applies:
+            with plain_errors():
+                system.refuse_on_windows("--apply")
 
     @property
     def applies(self) -> bool:

@@ -2,11 +2,11 @@
 
 import subprocess
 import sys
+import time
 import webbrowser
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from threading import Event
 
 import click
 
@@ -56,7 +56,8 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
             click.echo("Keep this link to yourself. Ctrl-C stops the console. Studies keep running.")
             if not no_browser:
                 webbrowser.open(console.issue_single_use_link())
-            Event().wait()  # block until Ctrl-C
+            while True:  # until Ctrl-C, which on Windows ends a sleep but not a wait for a lock
+                time.sleep(60)
 
 
 @contextmanager
@@ -70,7 +71,7 @@ def serve_in_child_process(client: Path, port: int, origin: str | None) -> Itera
         options += ["--origin", origin]
     # With -P, Python imports no modules from the working directory.
     command_line = [sys.executable, "-P", "-m", "fedbucket", "console", str(client.absolute()), *options]
-    with subprocess.Popen(command_line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
+    with subprocess.Popen(command_line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8") as child:
         assert child.stdout is not None, "standard output is a pipe"
         announcement = child.stdout.readline()
         if not announcement:

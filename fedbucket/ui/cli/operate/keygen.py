@@ -1,10 +1,10 @@
 """`fedbucket keygen`: generate a site's key pair for secure aggregation."""
 
-import os
 from pathlib import Path
 
 import click
 
+from fedbucket.files import write_secret
 from fedbucket.ui.cli.terminal import plain_errors
 
 
@@ -22,11 +22,9 @@ def command(path: Path) -> None:
 
         private, public = new_key()
         try:
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            write_secret(path, private)
         except FileExistsError as error:
             raise click.ClickException(
                 f"{path} exists: a key is never overwritten or reused; choose another path"
             ) from error
-        with os.fdopen(descriptor, "w") as out:
-            out.write(private)
         click.echo(f'key = "{public}"')

@@ -29,7 +29,7 @@ def command(app: str, out: Path) -> None:
         task = flower_task(app, Path("pyproject.toml"))
         if out.exists():
             raise SettingsError(str(out), ["already exists and was not changed: name another file with --out"])
-        with out.open("x", encoding="utf-8") as file:  # never overwrites a task that may have been edited
+        with out.open("x", encoding="utf-8", newline="\n") as file:  # never overwrites a task that may have been edited
             file.write(task)
         task_path = Path("..") / out  # as seen from a site's folder; an absolute path stays as it is
         click.echo(f"{out}\n")
