@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
 
-from fedbucket.protocol import system
+from fedbucket.protocol import shell, system
 from fedbucket.protocol.errors import FedbucketError
 
 OUT_OF_MEMORY = "the data or the model do not fit in memory: use fewer rows or columns, or a machine with more memory"
@@ -85,4 +85,4 @@ def _find_extra(error: ModuleNotFoundError) -> str | None:
 
 
 def _describe_missing(library: str, extra: str) -> str:
-    return f"{library} is missing: pip install 'fedbucket[{extra}]'"
+    return f"{library} is missing: {shell.pip_install(extra)}"

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedbucket.aliases import renamed_arguments
+from fedbucket.protocol import shell
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import ClusterError
 from fedbucket.protocol.settings import ClientSettings
@@ -79,7 +80,7 @@ def choose_engine(settings: ClientSettings, folder: Path) -> Engine:
     if settings.dask is None:
         return map_in_process
     if find_spec("distributed") is None:
-        raise ClusterError("client.toml has [dask], but distributed is missing: pip install 'fedbucket[dask]'")
+        raise ClusterError(f"client.toml has [dask], but distributed is missing: {shell.pip_install('dask')}")
     return partial(_map_on_dask, settings, folder)
 
 

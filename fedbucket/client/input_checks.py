@@ -12,6 +12,7 @@ from pathlib import Path
 
 from fedbucket.client.data import require_objects, with_any_names
 from fedbucket.client.rounds import Client
+from fedbucket.protocol import shell
 from fedbucket.protocol.errors import FedbucketError, SettingsError
 from fedbucket.protocol.probing import Finding
 from fedbucket.protocol.public import read_settings
@@ -113,7 +114,7 @@ def _check_key(client: Client, agreement: Agreement, published: FederationSettin
 
         key = client.open_key(agreement)
     except ModuleNotFoundError as error:
-        return Finding(check=check, sound=False, came=str(error), todo="pip install 'fedbucket[secure]'")
+        return Finding(check=check, sound=False, came=str(error), todo=shell.pip_install("secure"))
     except (FedbucketError, OSError) as error:
         return Finding(check=check, sound=False, came=_format_one_line(error), todo=_FIX_KEY)
 

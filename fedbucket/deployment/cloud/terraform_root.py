@@ -13,7 +13,6 @@ A *Terraform card* lists one party's cloud identities and buckets, which another
 
 import json
 import re
-import shlex
 import shutil
 import subprocess
 from collections.abc import Callable, Mapping
@@ -23,7 +22,7 @@ from typing import Any, Literal
 
 from fedbucket.deployment.cloud.prerequisites import require_azure_cli
 from fedbucket.files import replacing
-from fedbucket.protocol import system
+from fedbucket.protocol import shell, system
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import Count
@@ -155,7 +154,7 @@ class Root:
 
     def list_commands(self) -> list[str]:
         """Return the commands that apply the root, for a person to type."""
-        return [shlex.join(self._command(step)) for step in ("init", "apply")]
+        return [shell.join(self._command(step)) for step in ("init", "apply")]
 
     def apply(self, *, auto_approve: bool, after_init: Callable[[], None] = lambda: None) -> None:
         """Run `terraform init` and `apply` in the terminal; raises SettingsError if either fails or is cancelled.
@@ -244,7 +243,7 @@ class Root:
         except FileNotFoundError:
             raise SettingsError("terraform", ["is not installed: install version 1.11 or later, and rerun"]) from None
         if process.returncode:
-            raise SettingsError(shlex.join(command), ["failed or was cancelled: fix the error above, and rerun"])
+            raise SettingsError(shell.join(command), ["failed or was cancelled: fix the error above, and rerun"])
         return process.stdout or ""
 
 

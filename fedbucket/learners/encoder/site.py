@@ -20,6 +20,7 @@ from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.learners.sums.table_sums import SiteFacts, TableSums
+from fedbucket.protocol import shell
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import StoreError, TaskError
 from fedbucket.protocol.notices import Notice, list_warning_texts
@@ -99,7 +100,7 @@ class EncoderSite(SumSite):
     def list_missing_requirements(self) -> list[str]:
         missing = [library for library in LIBRARIES if find_spec(library) is None]
         if missing:
-            return [f"the rounds need {missing[0]}, which is not installed here: pip install 'fedbucket[encoders]'"]
+            return [f"the rounds need {missing[0]}, which is not installed here: {shell.pip_install('encoders')}"]
         try:
             read_pinned(self._encoder, self._folder)  # raises if a file is missing or has another digest
         except (TaskError, StoreError) as error:

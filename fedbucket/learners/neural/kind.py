@@ -12,6 +12,7 @@ from fedbucket.learners.neural.dense import load_dense
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.tasks.code import approved_digest
 from fedbucket.learners.tasks.kind import TaskKind
+from fedbucket.protocol import shell
 from fedbucket.protocol.errors import SettingsError, TaskError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.settings import Table
@@ -64,7 +65,7 @@ class NeuralKind(TaskKind):
         try:
             from fedbucket.learners.neural.first_model import first_model_of
         except ModuleNotFoundError as error:
-            missing = f"{error.name} is missing: pip install 'fedbucket[client]', or start from weights with --init"
+            missing = f"{error.name} is missing: {shell.pip_install('client')}, or start from weights with --init"
             raise SettingsError(str(self.task), [missing]) from error
         return first_model_of(self.load_task(), self.settings, init)
 

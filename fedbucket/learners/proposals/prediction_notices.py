@@ -4,11 +4,11 @@
 target such as a cost, which is skewed and normally not negative.
 """
 
-import shlex
 from collections.abc import Collection, Iterator
 from itertools import chain
 
 from fedbucket.learners.proposals.request import Scope
+from fedbucket.protocol import shell
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
@@ -37,7 +37,7 @@ def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
         yield Notice("proposed-target", sentence, remedy="For a number, pass --task regression.")
     if proposal.has_rare_event and scope.event_level is None:
         other, event = classes  # the second class is the event
-        argument = shlex.quote(f"{target}={other}")
+        argument = shell.quote(f"{target}={other}")
         remedy = f"To make the other class the event, pass --target {argument}."
         yield Notice("proposed-target", f"The event is {event!r}, the rarer class of {target!r}.", remedy=remedy)
 
@@ -73,10 +73,10 @@ def warn_of_inputs(proposal: SchemaProposal, sites: Sites, requested: Collection
         if name in requested:
             yield Notice("doubtful-column", f"{name!r} is left out: it {reason}.")
         elif reason.endswith(MANY_CODES):  # it was left out for having too many distinct values
-            remedy = f"To use and publish its frequent codes, pass --category {shlex.quote(name)}."
+            remedy = f"To use and publish its frequent codes, pass --category {shell.quote(name)}."
             yield Notice("unused-codes", f"{name!r} may hold codes.", remedy=remedy)
     for name in proposal.surplus_levels:  # the inputs that have too many frequent levels to keep them all
-        remedy = f"To use and publish them, pass --category {shlex.quote(name)}."
+        remedy = f"To use and publish them, pass --category {shell.quote(name)}."
         yield Notice("unused-codes", f"Some frequent codes of {name!r} are pooled.", remedy=remedy)
 
     unit = "persons" if table.person else "rows"
@@ -89,7 +89,7 @@ def warn_of_inputs(proposal: SchemaProposal, sites: Sites, requested: Collection
                 "Check that none identifies a person.",
             )
     for name in find_numeric_codes(sites, table):
-        remedy = f"If so, pass --category {shlex.quote(name)}."
+        remedy = f"If so, pass --category {shell.quote(name)}."
         yield Notice("doubtful-column", f"{name!r} is read as a quantity, but may hold codes.", remedy=remedy)
 
     dates = [repr(name) for name in table.features if _is_calendar_time(name, table, sites)]

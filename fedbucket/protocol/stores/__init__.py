@@ -5,6 +5,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from fedbucket.protocol import shell
 from fedbucket.protocol.errors import AlreadyExists, DifferentContent, NotFound, SettingsError
 from fedbucket.protocol.stores import urls
 from fedbucket.protocol.stores.cached import locate
@@ -63,7 +64,7 @@ def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore
         raise SettingsError("store", [f"{url!r}: expected {expected}: {error}"]) from error
     except ModuleNotFoundError as error:
         extra = urls.extra_of(str(error.name)) or scheme.extra
-        raise SettingsError("store", [f"{url!r}: {error.name} is missing: pip install 'fedbucket[{extra}]'"]) from error
+        raise SettingsError("store", [f"{url!r}: {error.name} is missing: {shell.pip_install(str(extra))}"]) from error
     return store
 
 

@@ -11,6 +11,7 @@ from http import HTTPStatus
 from typing import TypeVar
 
 from fedbucket.aliases import renamed_arguments
+from fedbucket.protocol import shell
 from fedbucket.protocol.errors import AccessDenied, NotFound, Refused, StoreError, StoreUnavailable
 
 CONNECT = 10.0  # the timeout for connecting, in seconds
@@ -24,7 +25,8 @@ TRANSIENT = {NO_RESPONSE, 408, 429, 500, 502, 503, 504}  # the HTTP statuses aft
 _T = TypeVar("_T")
 
 WRONG_CLOCK = "RequestTimeTooSkewed"  # S3's error code, to which the other backends also map a wrong clock
-_WRONG_REGION = "the bucket is in another region: run `export AWS_DEFAULT_REGION=REGION` with the bucket's region"
+_SET_REGION = shell.set_variable("AWS_DEFAULT_REGION", "REGION")
+_WRONG_REGION = f"the bucket is in another region: run `{_SET_REGION}` with the bucket's region"
 REMEDIES: Mapping[str, str] = {
     "accessNotConfigured": "Cloud Storage is off in the project: run `gcloud services enable storage.googleapis.com`",
     "accountDisabled": "the project has no billing: run `gcloud billing projects link PROJECT --billing-account ID`",

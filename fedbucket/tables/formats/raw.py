@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.protocol import shell
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.formats.limits import MAX_CELL
@@ -129,7 +130,7 @@ class RawTable:
 def require_library(path: Path, library: str, extra: str) -> None:
     """Raise TaskError unless the library that reads a file is installed."""
     if find_spec(library) is None:
-        raise TaskError(f"{path}: {library} is missing: pip install 'fedbucket[{extra}]'")
+        raise TaskError(f"{path}: {library} is missing: {shell.pip_install(extra)}")
 
 
 def thousands_mark(declared: FileFormat, name: str, separator: str = "") -> str:

@@ -15,6 +15,7 @@ from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, make_ur
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
 from fedbucket.files import private_scratch
+from fedbucket.protocol import shell
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.tables.sql.session import SETUP, confine_duckdb, read_only_session
 
@@ -109,7 +110,7 @@ class Database:
             ) from None
         except ImportError as error:
             if error.name == "psycopg":
-                remedy = "pip install 'psycopg[binary]'"
+                remedy = shell.join(["pip", "install", "psycopg[binary]"])
             else:
                 remedy = "install it with pip"
             raise FedbucketError(f"the database driver is missing ({self._redact(error)}): {remedy}") from None

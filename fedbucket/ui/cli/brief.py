@@ -1,12 +1,12 @@
 """Terminal output that the commands share: a headline with a few fields, notices, and the next step."""
 
-import shlex
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 import click
 
+from fedbucket.protocol import shell, system
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.visible import escape_invisible
 
@@ -57,12 +57,14 @@ def format_summary(headline: str, fields: Mapping[str, str]) -> Iterator[str]:
 
 def format_command(prefix: str, words: Sequence[str]) -> list[str]:
     """Return a shell command after a prefix such as "next: ", continued on further lines if it is long."""
-    parts = [shlex.quote(words[0])]
+    if system.WINDOWS:  # its two shells continue a line in different ways
+        return [prefix + shell.join(words)]
+    parts = [shell.quote(words[0])]
     for previous_word, word in pairwise(words):
         if previous_word.startswith("--"):  # the word may be this option's value, so keep both on one line
-            parts[-1] += f" {shlex.quote(word)}"
+            parts[-1] += f" {shell.quote(word)}"
         else:
-            parts.append(shlex.quote(word))
+            parts.append(shell.quote(word))
     lines = [prefix + parts[0]]
     for part in parts[1:]:
         if len(f"{lines[-1]} {part} \\") > WIDTH:

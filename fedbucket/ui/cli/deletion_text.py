@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 import click
 
 from fedbucket.deployment.self_hosted.deletion import DeletionPlan
+from fedbucket.protocol import shell
 from fedbucket.ui.cli.brief import format_list
 from fedbucket.wording import count, size
 
@@ -38,10 +39,12 @@ def list_erasing_commands(url: str) -> list[str]:
     """Return the commands that list a bucket's old versions under PREFIX, and the one that erases a version of KEY."""
     scheme, _, location = f"{url.rstrip('/')}/".partition("://")
     if scheme == "gs":
+        pattern = shell.quote(f"gs://{location}PREFIX**")
+        version = shell.quote(f"gs://{location}KEY#GENERATION")
         return [
-            f"gcloud storage ls 'gs://{location}PREFIX**' --all-versions",
-            f"gcloud storage ls 'gs://{location}PREFIX**' --soft-deleted",
-            f"gcloud storage rm 'gs://{location}KEY#GENERATION'",
+            f"gcloud storage ls {pattern} --all-versions",
+            f"gcloud storage ls {pattern} --soft-deleted",
+            f"gcloud storage rm {version}",
         ]
     if scheme == "az":
         account, container, folder = location.split("/", 2)
@@ -49,7 +52,7 @@ def list_erasing_commands(url: str) -> list[str]:
         return [
             f"az storage blob list --auth-mode login --account-name {account} --container-name {container} "
             f"--prefix {folder}PREFIX --include dv",
-            f"az rest --method delete --url '{blob}' --resource https://storage.azure.com/ "
+            f"az rest --method delete --url {shell.quote(blob)} --resource https://storage.azure.com/ "
             "--headers x-ms-version=2023-11-03",
         ]
     bucket, folder = location.split("/", 1)

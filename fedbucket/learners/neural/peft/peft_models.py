@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.learners.neural.task import Task
+from fedbucket.protocol import shell
 from fedbucket.protocol.errors import TaskError
 
 CONFIG = "adapter_config.json"
@@ -117,7 +118,7 @@ def find_adapted(task: Task, module: Module) -> Adapted:
     try:
         import peft
     except ModuleNotFoundError as error:
-        raise TaskError(f"{error.name} is missing: pip install 'fedbucket[lora]'") from error
+        raise TaskError(f"{error.name} is missing: {shell.pip_install('lora')}") from error
     parts: dict[str, Any] = {}
     for name, part in module.named_modules():
         prefix = f"{name}." if name else ""

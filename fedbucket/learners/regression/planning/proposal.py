@@ -9,7 +9,6 @@ site: each site has its own baseline hazard, so it is always adjusted for site, 
 """
 
 import math
-import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Self
@@ -29,6 +28,7 @@ from fedbucket.learners.regression.planning.options import OPTIONS
 from fedbucket.learners.regression.planning.references import choose_references
 from fedbucket.learners.regression.planning.rehearsal import warn_of_withholding
 from fedbucket.learners.regression.planning.specification import RegressionSpecification, change_section, specify_table
+from fedbucket.protocol import shell
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
@@ -464,9 +464,9 @@ def _describe_codes(sites: Sites, table: Table) -> dict[str, str]:
     """Return a remark on each numeric input whose values may really be the codes of a category."""
     remarks = {}
     for name, code in find_numeric_codes(sites, table).items():
-        option = shlex.quote(f"{name}={code}")
+        option = shell.quote(f"{name}={code}")
         remarks[name] = f"is read as a quantity, but may hold codes: if so, pass --reference {option}"
     for name, values in file_survey.find_possible_codes(sites, table).items():
-        option = shlex.quote(f"{name}={values[0]:.0f}")
+        option = shell.quote(f"{name}={values[0]:.0f}")
         remarks[name] = f"has {len(values)} values and gets one slope: if they are codes, pass --reference {option}"
     return remarks

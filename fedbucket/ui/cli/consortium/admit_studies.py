@@ -1,11 +1,11 @@
 """The steps of `fedbucket admit` for unfinished studies: name them, and withdraw the sites that cannot answer."""
 
-import shlex
 from collections.abc import Sequence
 
 import click
 
 from fedbucket.aggregator.rounds import request_stop
+from fedbucket.protocol import shell
 from fedbucket.protocol.consortium.records import Members
 from fedbucket.protocol.errors import AccessDenied
 from fedbucket.protocol.notices import Notice
@@ -51,7 +51,7 @@ def confirm_losses(store: Store, current: Members, members: Members, *, yes: boo
         confirmed = [loss for loss in confirmed if loss.cause != "is removed"]
     for loss in losses:
         if loss not in confirmed:
-            _warn_of_wait(loss, f"To withdraw it, run `fedbucket admit --parent {shlex.quote(store.url)} --yes`.")
+            _warn_of_wait(loss, f"To withdraw it, run `fedbucket admit --parent {shell.quote(store.url)} --yes`.")
     return confirmed
 
 
@@ -65,7 +65,7 @@ def withdraw_sites(store: Store, losses: Sequence[Loss]) -> None:
                 request_stop(store, read_settings(store, loss.study))
                 click.echo(f"{loss.study}: stop requested, as it cannot continue without {loss.client}.")
                 continue
-            stop = shlex.join(["fedbucket", "stop", "--parent", store.url, "--study", loss.study])
+            stop = shell.join(["fedbucket", "stop", "--parent", store.url, "--study", loss.study])
             _warn_of_wait(loss, f"Run `fedbucket admit --yes` with permission to write in updates/, or `{stop}`.")
         else:
             click.echo(f"{loss.study}: {loss.client} is withdrawn.")

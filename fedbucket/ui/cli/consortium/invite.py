@@ -1,7 +1,6 @@
 """`fedbucket invite`."""
 
 import os
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ from fedbucket.deployment.cloud.terraform_recovery import start_baseline
 from fedbucket.deployment.cloud.terraform_root import FOLDER, Record, Root
 from fedbucket.deployment.cloud.terraform_variables import merge_variables
 from fedbucket.files import replacing
-from fedbucket.protocol import strict_json
+from fedbucket.protocol import shell, strict_json
 from fedbucket.protocol.consortium.invitations import Invitation
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings, read_federation, validate
@@ -101,7 +100,7 @@ def _format_finish_command(federation: Path | None, name: str, coordinator: str 
         words += ["--coordinator", coordinator]
     if out is not None:
         words += ["--out", str(out)]
-    return shlex.join(words)
+    return shell.join(words)
 
 
 def _print_instructions(out: Path, invitation: Invitation, uses_cloud: bool) -> None:
@@ -113,7 +112,7 @@ def _print_instructions(out: Path, invitation: Invitation, uses_cloud: bool) -> 
     # Without a schema, `join` cannot count the examples.
     examples_flag = " --examples N" if invitation.table is None else ""
     click.echo(
-        f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples_flag} --budget EPSILON{cloud_flags}"
+        f"fedbucket join {shell.quote(out.name)} --id ID --data TABLE{examples_flag} --budget EPSILON{cloud_flags}"
     )
     if uses_cloud:
         click.echo("With --upload, a local TABLE is copied into the member's own cloud account.")

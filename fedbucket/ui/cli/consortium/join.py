@@ -7,7 +7,6 @@ With --cloud, `root` is the Terraform root module in cloud/, and `record` names 
 """
 
 import os
-import shlex
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -19,6 +18,7 @@ import click
 from fedbucket.client.private_state import open_state
 from fedbucket.deployment.cloud.terraform_root import FOLDER, Record, Root
 from fedbucket.files import replacing
+from fedbucket.protocol import shell
 from fedbucket.protocol.consortium.invitations import Card, Invitation, read_invitation
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
@@ -212,7 +212,7 @@ def _finish_cloud_member(
     # Select the member's default table for this consortium, with its data and its ledger unchanged.
     draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
     card, card_path = _write_member_files(draft, invitation, examples, new_ledger, out, terraform_card)
-    echo_lines(cloud_member.list_next_steps(root, record, card, card_path, shlex.quote(str(client))))
+    echo_lines(cloud_member.list_next_steps(root, record, card, card_path, shell.quote(str(client))))
 
 
 def _format_join_command(invite: Path, client: Path, new_ledger: bool, out: Path | None) -> str:
@@ -222,7 +222,7 @@ def _format_join_command(invite: Path, client: Path, new_ledger: bool, out: Path
         arguments.append("--new-ledger")
     if out is not None:
         arguments += ["--out", str(out)]
-    return shlex.join(arguments)
+    return shell.join(arguments)
 
 
 def _add_membership(
@@ -335,7 +335,7 @@ def write_card(card: Card, path: Path) -> Path:
 
 def _next_steps(draft: Draft, invitation: Invitation, card: Card, out: Path) -> Iterator[str]:
     """Yield what a member on its own hardware does next: send the card, get access, and run the client."""
-    client = shlex.quote(str(draft.path))
+    client = shell.quote(str(draft.path))
     yield f"Wrote {draft.path}. Back up the private state, but never the masking keys."
     for agreement in draft.settings.agreement:
         if agreement.parent is None:
@@ -345,7 +345,8 @@ def _next_steps(draft: Draft, invitation: Invitation, card: Card, out: Path) -> 
     if invitation.parent.startswith("s3://"):
         yield f"Ask the coordinator for your access key to {invitation.parent}, and set:"
         location = {"AWS_ENDPOINT_URL": invitation.endpoint, "AWS_DEFAULT_REGION": invitation.region}
-        yield from (f"  export {name}={shlex.quote(value)}" for name, value in location.items() if value)
-        yield "  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…"
+        yield from (f"  {shell.set_variable(name, value)}" for name, value in location.items() if value)
+        for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+            yield f"  {shell.set_variable(name, '…')}"
     yield f"Once admitted, keep `fedbucket client run {client}` running."
     yield f"Decide on each study with `fedbucket approve {client}`."

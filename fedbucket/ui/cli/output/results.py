@@ -1,6 +1,5 @@
 """The terminal output of a finished run."""
 
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -8,6 +7,7 @@ from typing import Any
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.comparison import MODEL_ORDER, MetricComparison
 from fedbucket.learners.results.rounding import describe_count
+from fedbucket.protocol import shell
 from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS, list_subjects
 from fedbucket.reports.content.ending import has_failed
@@ -138,7 +138,7 @@ def _abridge_subjects(subjects: Sequence[str]) -> str:
 
 def _list_next_steps(folder: RunFolder, recorded: Recorded) -> Iterator[str]:
     yield one_line(f"Report   {relative_path(folder.report)}")
-    run_path = shlex.quote(str(relative_path(folder.path)))
+    run_path = shell.quote(str(relative_path(folder.path)))
     settings = read_settings(recorded.summary)
     kind = None if settings is None else kind_of(settings)
     if recorded.result.answer is None:
