@@ -15,7 +15,7 @@ from fedbucket.client.private_state import make_private
 from fedbucket.protocol import system
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import AccessDenied, NotFound, SettingsError
-from fedbucket.protocol.file_names import require_file_name
+from fedbucket.protocol.file_names import is_system_file, require_file_name
 from fedbucket.protocol.settings import ClientSettings, Identity
 from fedbucket.protocol.stores import ObjectInfo, Store, open_store
 from fedbucket.protocol.stores.cloud import CloudStore
@@ -119,7 +119,7 @@ def _find_local_digest(path: Path) -> str | None:
 
 
 def _is_hidden(path: str) -> bool:
-    return any(part.startswith(".") for part in path.split("/"))
+    return is_system_file(path) or any(part.startswith(".") for part in path.split("/"))
 
 
 def fetch(store: Store, name: str, cache: Path) -> Path:
@@ -251,7 +251,7 @@ def _list_prefix(store: Store, prefix: str) -> dict[str, ObjectInfo]:
     for path, info in listing.items():
         names_folder = path in folders or path.endswith("_$folder$")  # Hadoop's suffix for a directory marker
         is_empty_marker = info.size == 0 and names_folder
-        if not path or path.endswith("/") or is_empty_marker:
+        if not path or path.endswith("/") or is_empty_marker or is_system_file(path):
             continue
         _check_path(path)
         if path in folders:

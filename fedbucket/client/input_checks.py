@@ -14,6 +14,7 @@ from fedbucket.client.data import require_objects, with_any_names
 from fedbucket.client.rounds import Client
 from fedbucket.protocol import shell
 from fedbucket.protocol.errors import FedbucketError, SettingsError
+from fedbucket.protocol.file_names import is_system_file
 from fedbucket.protocol.probing import Finding
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
@@ -75,7 +76,7 @@ def _has_nonempty_file(path: Path) -> bool:
     """Return whether `path` is a non-empty file, or a folder that contains one."""
     files: Iterable[Path]
     if path.is_dir():
-        files = (entry for entry in path.rglob("*") if entry.is_file())
+        files = (entry for entry in path.rglob("*") if entry.is_file() and not is_system_file(entry.relative_to(path)))
     else:
         files = [path]
     for file in files:

@@ -16,6 +16,7 @@ from typing import Literal
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import AccessDenied, AlreadyExists, FedbucketError, StoreUnavailable
+from fedbucket.protocol.file_names import list_matching
 from fedbucket.protocol.stores import Store, exists
 from fedbucket.protocol.stores.cloud import CloudStore
 from fedbucket.protocol.stores.create_only import OVERWRITES, REMEDY
@@ -129,7 +130,7 @@ class ProbeResponder:
         for folder in (root / "protocol", root / "tables", root / "learners", self.side):
             if not folder.is_dir():
                 raise FileNotFoundError(f"{folder} is missing: install or deploy fedbucket again")
-            for source in sorted(folder.rglob("*.py")):
+            for source in list_matching(folder, "**/*.py"):
                 if any(source.is_relative_to(skipped) for skipped in not_always_packed):
                     continue
                 relative_path = source.relative_to(folder).as_posix()

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.file_names import is_system_file
 
 MAIN_MODULE = "task.py"
 REQUIREMENTS = "requirements.txt"
@@ -70,7 +71,7 @@ def main_module(task: Path) -> Path:
 def is_task(path: Path) -> bool:
     """Return whether `path` is a Python file, or a folder with task.py."""
     main = main_module(path)
-    return main.suffix == ".py" and main.is_file()
+    return main.suffix == ".py" and main.is_file() and not is_system_file(main.name)
 
 
 def read_task_files(task: Path) -> TaskFiles:

@@ -25,6 +25,7 @@ from fedbucket.deployment.cloud.requirements import (
 )
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.file_names import list_matching
 from fedbucket.protocol.task_files import MAIN_MODULE, REQUIREMENTS, TaskFiles, is_task, read_task_files
 
 _FEDBUCKET_FOLDER = Path(__file__).parents[2]
@@ -198,7 +199,7 @@ def _list_source_files(cloud: str, side: str, requirements: str = REQUIREMENTS) 
         side: "parent" or "client".
         requirements: the name of the pinned requirements file that becomes the zip's requirements.txt.
     """
-    for file in sorted(_find_package_folder(f"{cloud}_function.{side}").iterdir()):
+    for file in list_matching(_find_package_folder(f"{cloud}_function.{side}"), "*"):
         if file.name == requirements:
             yield REQUIREMENTS, file
         elif file.is_file() and file.name not in {"__init__.py", *PIN_FILES.values()}:
@@ -207,7 +208,7 @@ def _list_source_files(cloud: str, side: str, requirements: str = REQUIREMENTS) 
         yield f"fedbucket/{name}", _FEDBUCKET_FOLDER / name
     for name in _PACKAGES[side]:
         folder = _find_package_folder(name)
-        for source in sorted(folder.rglob("*.py")):
+        for source in list_matching(folder, "**/*.py"):
             zip_name = Path("fedbucket", *name.split("."), source.relative_to(folder)).as_posix()
             if not zip_name.startswith(_EXCLUDED_FOLDERS[side]):
                 yield zip_name, source

@@ -25,6 +25,7 @@ from fedbucket.files import replacing
 from fedbucket.protocol import shell, system
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.file_names import list_matching
 from fedbucket.protocol.settings import Count
 from fedbucket.protocol.settings.fields import ConsortiumName
 
@@ -90,7 +91,7 @@ class Root:
         """Raise SettingsError if the folder holds anything but a root for the same cloud, side and consortium."""
         existing = self.read_record(record.side)
         # The user may add backend.tf and override.tf to a root, so these two do not indicate another configuration.
-        other_files = {path.name for path in self.folder.glob("*.tf*")} - {"backend.tf", "override.tf"}
+        other_files = {path.name for path in list_matching(self.folder, "*.tf*")} - {"backend.tf", "override.tf"}
         if existing is None:
             if other_files or (self.folder / _RECORD).exists():
                 problem = "holds another Terraform configuration: work in an empty folder"
@@ -120,7 +121,7 @@ class Root:
             problem = "lacks the Terraform modules: install fedbucket from a wheel, or a checkout with symbolic links"
             raise SettingsError(str(_INFRA), [problem])
         shutil.rmtree(self.folder / "modules", ignore_errors=True)
-        for source in [*_INFRA.glob("modules/*/*.tf"), *_INFRA.glob("modules/*/*.sh")]:
+        for source in [*list_matching(_INFRA, "modules/*/*.tf"), *list_matching(_INFRA, "modules/*/*.sh")]:
             _write_text(self.folder / source.relative_to(_INFRA), source.read_text(encoding="utf-8"))
         # main.tf is the example with another first line, and with the paths of the copied modules.
         _first_line, _, body = example.read_text(encoding="utf-8").partition("\n")
@@ -137,7 +138,7 @@ class Root:
 
     def read_cards(self) -> dict[str, dict[str, Any]]:
         """Return the Terraform cards of all other parties, by name."""
-        return {path.stem: _read_json(path) or {} for path in sorted(self.folder.glob("cards/*.json"))}
+        return {path.stem: _read_json(path) or {} for path in list_matching(self.folder, "cards/*.json")}
 
     def supports_machines(self) -> bool:
         """Return whether the root's modules can grant access to a site's own machine. Those before 0.6.0 cannot."""
@@ -195,7 +196,7 @@ class Root:
 
     def has_backend(self) -> bool:
         """Return whether Terraform's state is kept outside this folder."""
-        return any(_BACKEND.search(path.read_text(encoding="utf-8")) for path in self.folder.glob("*.tf"))
+        return any(_BACKEND.search(path.read_text(encoding="utf-8")) for path in list_matching(self.folder, "*.tf"))
 
     def connect_backend(self, *, may_ask: bool) -> None:
         """Run `terraform init`, after which the outputs can be read; raises SettingsError."""

@@ -16,6 +16,7 @@ from typing import Any
 
 from fedbucket._version import __version__
 from fedbucket.aliases import renamed_arguments
+from fedbucket.protocol.file_names import is_system_file
 from fedbucket.protocol.settings.federation import FederationSettings
 from fedbucket.protocol.settings.tables.table import Table
 
@@ -86,6 +87,8 @@ def read_schemas() -> dict[str, Schema]:
     folder = files("fedbucket.protocol.settings") / "schemas"
     schemas = {}
     for file in folder.iterdir():
+        if is_system_file(file.name):
+            continue
         version = file.name.removesuffix(".json")
         schemas[version] = json.loads(file.read_bytes())
     return {release: schemas[release] for release in sorted(schemas, key=parse_version)}

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.file_names import is_system_file
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable
@@ -41,7 +42,7 @@ def _walk_images(folder: Path, on_error: Callable[[OSError], None]) -> Iterator[
     for parent, folders, files in os.walk(folder, onerror=on_error, followlinks=True):
         here = Path(parent)
         ancestors = {path.resolve() for path in (here, *here.parents)}  # a link to one of these would be a cycle
-        visible_folders = [name for name in folders if not name.startswith((".", "__MACOSX", "lost+found"))]
+        visible_folders = [name for name in folders if not name.startswith(".") and not is_system_file(name)]
         # os.walk descends only into the folders that remain in its list.
         folders[:] = [name for name in visible_folders if (here / name).resolve() not in ancestors]
         for name in files:

@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol, Self
 from urllib.parse import unquote
 
 from fedbucket.protocol.errors import LimitExceeded, TaskError
+from fedbucket.protocol.file_names import is_system_file, list_matching
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.formats import workbooks
 from fedbucket.tables.formats.delimited import open_delimited
@@ -109,14 +110,15 @@ def _is_shard(folder: Path, file: Path) -> bool:
         is_metadata = part.startswith("_") and "=" not in part  # _year=2026 is a Hive partition
         if is_metadata or part.startswith((".", "~$")):  # hidden files, and Excel's lock files
             return False
-    if file.suffix.lower() in _NOT_TABLES:
+    if file.suffix.lower() in _NOT_TABLES or is_system_file(file.relative_to(folder)):
         return False
+    file.lstat()  # raises for a forbidden or overlong path, which `is_file` may silently take for no file
     return file.is_file() and file.stat().st_size > 0
 
 
 def fingerprint(path: Path) -> tuple[object, ...]:
     """Return a value that changes when a file, or any file of a folder, changes."""
-    entries = sorted(path.rglob("*")) if path.is_dir() else [path]
+    entries = list_matching(path, "**/*") if path.is_dir() else [path]
     files = (entry for entry in entries if entry.is_file())
     return tuple((file, file.stat().st_mtime_ns, file.stat().st_size) for file in files)
 

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.file_names import list_matching
 
 LOG_FOLDERS = ("_delta_log", ".hoodie")
 """The folders that mark the root of a Delta and of a Hudi table."""
@@ -32,7 +33,7 @@ def require_committed_parts(folder: Path, shards: Sequence[Path]) -> None:
             f"{folder}: a Delta, Iceberg or Hudi table keeps deleted rows in its files: export it as Parquet, into a "
             "folder outside that table"
         )
-    if any(file.is_file() for file in folder.glob("**/_temporary/**/*")):
+    if any(file.is_file() for file in list_matching(folder, "**/_temporary/**/*")):
         raise TaskError(f"{folder}: parts are still in _temporary: wait for the job to finish, or {_EXPORT_AGAIN}")
     for shard_folder, names in names_by_folder.items():
         uncommitted = _list_uncommitted(shard_folder, names)
@@ -78,6 +79,6 @@ def _list_removed(folder: Path) -> set[str]:
             raise TaskError(f"{marker}: expected a Databricks commit in JSON: {_EXPORT_AGAIN}") from error
         if added:  # without a list of added files, a marker cannot show which attempts failed
             job = marker.name.removeprefix("_committed_")
-            parts_of_job = {part.name for part in folder.iterdir() if job in _JOB.findall(part.name)}
+            parts_of_job = {part.name for part in list_matching(folder, "*") if job in _JOB.findall(part.name)}
             removed |= parts_of_job - added
     return removed

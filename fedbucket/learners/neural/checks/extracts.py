@@ -16,6 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.protocol.file_names import list_matching
+
 EXTRACT_ROWS = 200
 _HEAD_BYTES = 2**20  # the rows of a text file are taken from this much of its beginning
 _MAX_BYTES = 2**28  # limits a .npz file, which is read as a whole, and a folder's extract, to keep the check fast
@@ -158,7 +160,7 @@ def _extract_folder(source: Path) -> tuple[Extract, int]:
 
     An extract contains an evenly spaced sample of these files, and every file of any other type.
     """
-    files = sorted(file for file in source.rglob("*") if file.is_file())
+    files = [file for file in list_matching(source, "**/*") if file.is_file()]
     suffix_counts = Counter(file.suffix for file in files)
     suffix = max(suffix_counts, key=lambda candidate: suffix_counts[candidate])
     if suffix_counts[suffix] < _MIN_FILES:
