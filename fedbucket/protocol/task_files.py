@@ -12,6 +12,7 @@ lists each file's name and digest.
 import ast
 import json
 import os
+import re
 import sys
 import warnings
 from collections.abc import Iterator, Mapping
@@ -27,6 +28,7 @@ MAIN_MODULE = "task.py"
 REQUIREMENTS = "requirements.txt"
 
 _RESERVED_MODULES = {"fedbucket", *sys.builtin_module_names}  # never looked for in a task's folder
+_LINE_ENDING = re.compile(rb"\r?\n")
 _DYNAMIC_IMPORTS = {"import_module", "__import__"}
 # Python source cannot contain a NUL byte, so no single-file task can have the same digest as a manifest.
 _MANIFEST_PREFIX = b"\0fedbucket task 1\n"
@@ -61,6 +63,11 @@ class TaskFiles:
     def by_name(self) -> dict[str, bytes]:
         """All files, the main module first."""
         return {self.path.name: self.code, **dict(sorted(self.others.items()))}
+
+    def with_line_ending(self, ending: bytes) -> "TaskFiles":
+        """Return the task with every line ending replaced by `ending`."""
+        others = {name: _LINE_ENDING.sub(ending, content) for name, content in self.others.items()}
+        return TaskFiles(self.path, _LINE_ENDING.sub(ending, self.code), others)
 
 
 def main_module(task: Path) -> Path:

@@ -84,17 +84,23 @@ def runs_encoder(settings: FederationSettings) -> bool:
     return settings.table is not None and settings.table.encoder is not None and find_kind(settings).needs_torch
 
 
-def find_task(installed: Installed, settings: FederationSettings) -> str:
-    """Return the value of `Agreement.task` for a study; raises ConsentRefused if the installation cannot run it."""
+def find_task(installed: Installed, settings: FederationSettings, folder: Path | None = None) -> str:
+    """Return the value of `Agreement.task` for a study; raises ConsentRefused if the installation cannot run it.
+
+    Args:
+        folder: the folder of client.toml. With it, the error names a task that differs only in its line endings.
+    """
     if settings.is_external:
         return EXTERNAL
     digest = settings.study.task_sha256 if settings.study else None  # None without a custom task
     if digest is not None and digest not in installed.tasks:
+        if folder is not None:
+            refuse_other_line_endings(folder, digest)
         raise ConsentRefused(
             f"{settings.name} needs the task module with SHA-256 {digest}, which is not installed or has changed. The "
             "digest also covers the modules that it imports and, for a folder, all modules and requirements.txt. Get "
             "these from the coordinator and review them. Then put them in tasks/ beside client.toml, or upload a "
-            "package that `fedbucket package --task` has built with them"
+            "package that `fedbucket package --task` has built with them. Copy them byte for byte: Git may convert them"
         )
 
     if digest:
@@ -115,6 +121,23 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
     if digest:
         return installed.tasks[digest]
     return BUILT_IN_TASK
+
+
+def refuse_other_line_endings(folder: Path, digest: str) -> None:
+    """Raise ConsentRefused if a task in `folder` would have this digest after a conversion of its line endings."""
+    tasks = list_approvable_files(folder)
+    if digest in tasks:
+        return
+    for name in tasks.values():
+        files = read_task_files(folder / name)
+        for label, ending in (("LF", b"\n"), ("CRLF", b"\r\n")):
+            converted = files.with_line_ending(ending)
+            if digest in (converted.sha256, sha256(converted.code)):
+                raise ConsentRefused(
+                    f"{name} differs from the study's task only in its line endings, which Git or an editor may have "
+                    f"converted. Save the task's files with {label} line endings, or get them in a zip file. The line "
+                    "`* -text` in .gitattributes stops Git from converting them"
+                )
 
 
 def record_installed(member: Member, consortium: str) -> None:

@@ -141,7 +141,7 @@ def find_approved_task(folder: Path, client: ClientSettings, settings: Federatio
             f"{client.id} has no approval of {settings.name} with these settings, so its task was not run"
         )
     installed = Installed(tasks=list_approvable_files(folder), has_torch=True)  # torchrun is part of torch
-    return find_task(installed, settings)
+    return find_task(installed, settings, folder)
 
 
 def _is_approved(client: ClientSettings, settings: FederationSettings, task_sha256: str | None) -> bool:

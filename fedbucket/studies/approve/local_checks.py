@@ -93,7 +93,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     task_path = _find_local_task(member, folder, settings)
     table_name = find_table_name(member.client.settings, settings)
     if table_name is None:  # the review reports a missing table as a refusal
-        return LocalChecks(task_problem=_check_task(member, settings), data="unchecked")
+        return LocalChecks(task_problem=_check_task(member, folder, settings), data="unchecked")
     client = member.client.settings.with_table(table_name)
 
     with private_scratch(choose_download_scratch(client)) as cache:
@@ -117,7 +117,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     # A text may mention client.toml's `[file]`. For a named table, `place_headings` makes that `[tables.NAME.file]`.
     return replace(
         checks,
-        task_problem=_check_task(member, settings),
+        task_problem=_check_task(member, folder, settings),
         details=[place_headings(detail, table_name) for detail in details],
         preflight=preflight.outcome if preflight else None,
         notices=[replace(notice, detail=place_headings(notice.detail, table_name)) for notice in notices],
@@ -181,7 +181,7 @@ def _read_proposed_layout(member: Member, settings: FederationSettings) -> Layou
     return None
 
 
-def _check_task(member: Member, settings: FederationSettings) -> str | None:
+def _check_task(member: Member, folder: Path, settings: FederationSettings) -> str | None:
     """Return why the member's deployment cannot run the study's task; None if it can."""
     membership = member.membership(settings.name)
     installed = read_installed(member.state, membership.name)
@@ -189,7 +189,7 @@ def _check_task(member: Member, settings: FederationSettings) -> str | None:
     if installed is None and membership.relayed and not settings.uses_sums:
         return "your site's cloud function has not yet recorded which tasks it has: wait for its next sweep"
     try:
-        find_task(installed or detect_installed(member), settings)
+        find_task(installed or detect_installed(member), settings, folder)
     except ConsentRefused as error:
         return str(error)
     return None

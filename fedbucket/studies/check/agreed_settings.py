@@ -70,7 +70,7 @@ def find_task_file(folder: Path, client: ClientSettings, settings: FederationSet
     # Without an agreement, look the task up by the study's digest. Only its path is needed, so `has_torch=True` skips
     # the check that PyTorch is installed.
     installed = Installed(tasks=list_task_files(folder), has_torch=True)
-    return task_file(folder, find_task(installed, settings))
+    return task_file(folder, find_task(installed, settings, folder))
 
 
 def _find_consortium_study(path: Path, client: ClientSettings, wanted: str | None) -> FederationSettings:
