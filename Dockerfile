@@ -7,9 +7,11 @@ FROM python:3.12-slim
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 
 # A requirements.txt lists what the tasks import besides PyTorch, NumPy and SciPy. Without a task, PyTorch is left out.
+# The package expects the folders of the Terraform files. They stay empty, because a job deploys nothing.
 COPY . /source
 RUN useradd --uid 1000 --create-home client \
     && mkdir -p /source/tasks /source/cloud/tasks /home/client/tasks \
+    && mkdir -p /source/infra/examples /source/infra/modules \
     && cp -R /source/tasks/. /source/cloud/tasks/. /home/client/tasks \
     && find /source -maxdepth 1 -name task.py -exec cp {} /home/client ";" \
     && touch /source/requirements.txt /source/cloud/requirements.txt \

@@ -155,7 +155,7 @@ lint-ci: tools  ## lint the GitHub workflow and .ci/run
 	$(WITH_TOOLS) shellcheck .ci/run tests/in-memory
 
 site: $(VENV)/dev  ## build the docs into build/site; fails on a broken link
-	@rm -rf $(PAGES) && mkdir -p $(PAGES) && ln -s $(CURDIR)/*.md $(SHOWN:%=$(CURDIR)/%) $(PAGES)/
+	@rm -rf $(PAGES) && mkdir -p $(PAGES) && ln -s "$(CURDIR)"/*.md $(SHOWN:%="$(CURDIR)"/%) $(PAGES)/
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 links: $(VENV)/dev  ## check the external links of the docs; `make site` checks the internal ones
@@ -219,5 +219,5 @@ $(TEXTS): | $(VENV)/python
 $(VENV)/dev: pyproject.toml constraints.txt | sound-python $(VENV)/python
 	$(INSTALL) --editable '.[dev]'
 	$(INSTALL) --no-deps --ignore-requires-python azure-functions-runtime azurefunctions-extensions-base
-	@ln -sfn $(CURDIR)/emulation $$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/emulation
+	@ln -sfn "$(CURDIR)/emulation" "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/emulation"
 	@touch $@ $(VENV)/examples

@@ -29,7 +29,7 @@ def git_url(folder, links=True):
     source = copy_checkout(folder / "source")
     if not links:
         # Without support for symbolic links, as on Windows, git writes a text file that contains the target's path.
-        for link in (source / "fedbucket" / name for name in TOP_LEVEL):
+        for link in [path for path in source.rglob("*") if path.is_symlink()]:
             target = link.readlink()
             link.unlink()
             link.write_text(str(target))
@@ -69,6 +69,9 @@ def test_the_wheel_holds_every_file_of_the_packages(install):
     expected = set(files_below(ROOT / "fedbucket"))
     for name in TOP_LEVEL:
         expected |= {f"{name}/{file}" for file in files_below(ROOT / name)}
+    for pattern in ("examples/*/main.tf", "modules/*/*.tf", "modules/*/*.sh"):
+        for file in (ROOT / "infra").glob(pattern):
+            expected.add(f"deployment/cloud/terraform/{file.relative_to(ROOT / 'infra')}")
     required = {file for file in expected if not file.endswith(".md")}
     packaged = set(package_of(install(NO_EXTRAS)))
     assert required - packaged == set()

@@ -229,7 +229,8 @@ def test_subpackages_are_imported_by_full_name() -> None:
 def test_the_wheels_packages_are_the_folders_that_exist() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     existing = {module_of(path.parent / "__init__.py") for path in production()}
-    assert declared == sorted(existing)
+    data_only = {f"fedbucket.deployment.cloud.terraform.{name}" for name in ("examples", "modules")}
+    assert declared == sorted(existing | data_only)
 
 
 def test_cloud_sdks_stay_with_the_stores_and_the_functions() -> None:

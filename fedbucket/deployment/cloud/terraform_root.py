@@ -33,7 +33,9 @@ Cloud = Literal["gcp", "azure"]
 Side = Literal["parent", "client"]
 
 FOLDER = "cloud"
-_INFRA = Path(__file__).with_name("terraform")  # symbolic links in a checkout, copies in a wheel
+_INFRA = Path(__file__).with_name("terraform")
+if not _INFRA.is_dir():  # a checkout, rather than an installed package
+    _INFRA = Path(__file__).parents[3] / "infra"
 _RECORD = "fedbucket.json"
 _VARIABLES = "fedbucket.auto.tfvars.json"
 _BACKEND_BLOCK = r'\bbackend\s+"'  # as in: backend "gcs" {
@@ -118,7 +120,7 @@ class Root:
         """Write main.tf and this version's modules."""
         example = _INFRA / "examples" / f"{record.side}-{record.cloud}" / "main.tf"
         if not example.is_file():
-            problem = "lacks the Terraform modules: install fedbucket from a wheel, or a checkout with symbolic links"
+            problem = "lacks the Terraform modules: install fedbucket from a wheel, or a whole checkout"
             raise SettingsError(str(_INFRA), [problem])
         shutil.rmtree(self.folder / "modules", ignore_errors=True)
         for source in [*list_matching(_INFRA, "modules/*/*.tf"), *list_matching(_INFRA, "modules/*/*.sh")]:

@@ -12,7 +12,7 @@ from pathlib import Path
 from fedbucket.local.emulators.hosts.ports import free_port
 from tests.support.patience import WAIT_TIMEOUT
 
-POLICIES = Path(__file__).parents[3] / "deploy" / "s3"
+POLICIES = Path(__file__).parents[3] / "fedbucket/deployment/cloud"
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class Minio:
     def add_party(self, role: str, name: str, bucket: str, federation: str) -> dict[str, str]:
         """Create a user with the role's policy from deploy/s3, and return the user's environment variables."""
         user = f"{bucket}-{name}"
-        text = (POLICIES / f"{role}-policy.json").read_text()
+        text = (POLICIES / f"s3-{role}-policy.json").read_text()
         policy = self.folder / f"{user}.json"
         policy.write_text(text.replace("BUCKET", bucket).replace("FEDERATION", federation).replace("CLIENT", name))
         return self.add_user(user, policy)
