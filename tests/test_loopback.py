@@ -2,10 +2,13 @@
 
 import socket
 import struct
+import sys
 import time
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+
+import pytest
 
 import emulation
 from fedbucket.loopback import LoopbackServer
@@ -33,6 +36,7 @@ def test_the_live_report_is_silent_when_a_browser_disconnects(capsys):
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_emulator_is_silent_on_a_connection_reset(capfd):
     with emulation.gcs_emulator() as emulator:
         connection = HTTPConnection(emulator.environment["STORAGE_EMULATOR_HOST"].removeprefix("http://"))

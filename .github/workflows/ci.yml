@@ -48,6 +48,9 @@ jobs:
         python: ["3.11", "3.13"]
         # The oldest version that pyproject.toml allows, and the newest tested one, which constraints.txt pins.
         torch: ["2.6.0", pinned]
+        include:
+          - python: "3.14"
+            torch: pinned
     env:
       FEDBUCKET_NO_SKIPS: "1"
     steps:
@@ -62,6 +65,21 @@ jobs:
       - if: ${{ !cancelled() }}
         run: make test-long
 
+  platforms:
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-15, windows-2025]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.14"
+      - run: pip install -c constraints.txt -r tests/platforms/requirements.txt -e ".[console,local,notebook,s3]"
+      - run: python -m pytest --confcutdir tests/platforms tests/platforms
+
   all-tests:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
@@ -71,6 +89,7 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           python: "3.11"
+      - run: sudo apt-get install -qq -y --no-install-recommends wine wine64 binutils
       - run: make typed
       - if: ${{ !cancelled() }}
         run: make test-all

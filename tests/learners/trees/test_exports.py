@@ -8,13 +8,14 @@ import onnx
 import onnxruntime
 import pandas as pd
 import pytest
-import xgboost
 
 from fedbucket.learners.prediction.onnx_export import oldest_runtime, to_onnx
 from fedbucket.learners.trees.table_model import load_trees
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.model_file import TableModelFile
 from tests.support.learners.forests import INPUTS, fit, generate, tree_table
+
+xgboost = pytest.importorskip("xgboost")  # the extra `dev` installs it only on Linux
 
 BOUNDED = INPUTS | {"b": {"kind": "numeric", "range": [5000.0, 90_000.0], "missing": 20_000.0}}
 # Arguments of `fit_export_case`: the number of classes (0 for regression), whether `b` has a range, and the row count.

@@ -7,7 +7,8 @@ import time
 import uuid
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
+
+import psutil
 
 from tests.support.patience import WAIT_TIMEOUT
 
@@ -62,8 +63,8 @@ class EmulateProcess:
     def list_processes(self):
         """Return the ids of this run's live processes."""
         processes = []
-        for path in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                if self._run_id.encode() in (path / "environ").read_bytes():
-                    processes.append(int(path.name))
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if any(self._run_id in value for value in process.environ().values()):
+                    processes.append(process.pid)
         return processes

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from fedbucket.tables.formats.sources import read_names
 from fedbucket.ui.console.uploads import open_scratch_file
 
@@ -17,6 +19,7 @@ with open_scratch_file(Path(sys.argv[1]), "upload.csv") as path:
 """
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_a_killed_process_leaves_no_upload(tmp_path):
     command = [sys.executable, "-c", HOLD_AN_UPLOAD, tmp_path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:

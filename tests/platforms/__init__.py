@@ -1,0 +1,1 @@
+"""Tests for every operating system. With `--confcutdir tests/platforms`, they need nothing else of the suite."""
