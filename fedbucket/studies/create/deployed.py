@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.file_names import list_matching
 from fedbucket.protocol.settings import check_identifier
 from fedbucket.studies.create.builder import Outline, build_federation
 from fedbucket.studies.create.methods import LOCAL_SGD, StudyOptions, choose_method
@@ -34,7 +35,7 @@ def deployed_federation(
     check_identifier(path.name)
     if path.exists():
         raise SettingsError(str(path), ["already exists; expected a new folder"])
-    inboxes = {card.stem: _read_inbox(card) for card in sorted(cards.glob("*.json"))}
+    inboxes = {card.stem: _read_inbox(card) for card in list_matching(cards, "*.json")}
     if not inboxes:
         raise SettingsError(str(cards), ["expected the sites' cards, each named after its site: hospital-a.json"])
     for client in inboxes:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 LABELS = ("disc", "square", "cross", "stripes")
+HIDDEN = (".", "__MACOSX", "$RECYCLE.BIN", "System Volume Information", "@eaDir", "lost+found")  # never data
 SIZE = 28  # images are converted to greyscale, with SIZE × SIZE pixels
 VALIDATION = 5  # one image in 5 is held out
 
@@ -61,13 +62,13 @@ def read_folder(folder: Path) -> tuple[np.ndarray, np.ndarray]:
     images = []
     labels = []
     for subfolder in sorted(folder.iterdir()):
-        if not subfolder.is_dir() or subfolder.name.startswith("."):
+        if not subfolder.is_dir() or subfolder.name.startswith(HIDDEN):
             continue
         if subfolder.name not in LABELS:
             raise ValueError(f"{subfolder} is not one of the classes {LABELS}: rename it, or add it to LABELS")
         for file in sorted(subfolder.rglob("*")):
             # Hidden folders, such as .ipynb_checkpoints, hold copies. A copy would make its image count twice.
-            is_hidden = any(part.startswith(".") for part in file.relative_to(subfolder).parts)
+            is_hidden = any(part.startswith(HIDDEN) for part in file.relative_to(subfolder).parts)
             if not is_hidden and file.suffix.lower() in (".png", ".jpg", ".jpeg"):
                 images.append(read_image(file))
                 labels.append(LABELS.index(subfolder.name))

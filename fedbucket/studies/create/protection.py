@@ -5,6 +5,7 @@ import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from fedbucket.files import write_secret
 from fedbucket.learners.proposals.defaults import CLIP_NORM, DELTA, MECHANISM
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings
@@ -140,7 +141,5 @@ def write_keys(folder: Path, private_keys: Mapping[str, str]) -> list[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     files = {folder / f"{client}.key": key for client, key in private_keys.items()}
     for path, key in files.items():
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with os.fdopen(descriptor, "w") as file:
-            file.write(key)
+        write_secret(path, key)
     return list(files)

@@ -11,7 +11,9 @@ import numpy as np
 
 from fedbucket.client.data import data_source
 from fedbucket.files import private_scratch
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import FedbucketError, RequestError, SettingsError
+from fedbucket.protocol.file_names import require_file_name
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.tables.blocks.spill import ScratchTable
@@ -68,6 +70,10 @@ class TrialSites:
     ids: Mapping[str, str] = field(default_factory=dict)
     rows_without_site: int = 0
 
+    def __post_init__(self) -> None:
+        for client in self.tables:
+            require_file_name(client)
+
     @property
     def _has_named_sites(self) -> bool:
         """Whether the sites came from named tables or from one divided table, rather than from a list of files."""
@@ -94,6 +100,8 @@ class TrialSites:
         files = {folder / DATA_FOLDER / name: content for name, content in self.held_rows.items()}
         if files:
             (folder / DATA_FOLDER).mkdir(0o700)
+            if system.WINDOWS:  # raises on a drive without access lists
+                system.restrict_to_owner(folder / DATA_FOLDER)
             (folder / DATA_FOLDER / ".gitignore").write_text("*\n", encoding="utf-8")
         for path, content in files.items():
             if isinstance(content, ScratchTable):
@@ -112,8 +120,8 @@ class TrialSites:
             return str(table)
         path = Path(table).resolve()
         if self._has_named_sites:
-            return str(path)
-        return os.path.relpath(path, folder.resolve() / "clients")
+            return path.as_posix()
+        return system.portable_path(path, folder.resolve() / "clients")
 
 
 def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = False) -> TrialSites:
@@ -156,7 +164,9 @@ def open_tables(tables: Mapping[str, TableSource], uses_all_columns: bool = Fals
 def _make_local(table: TableSource, scratch: Path, name: str) -> str | Path:
     if isinstance(table, HeldTable):
         path = scratch / f"{name}{table.suffix}"
-        if isinstance(table.content, ScratchTable):
+        if isinstance(table.content, ScratchTable) and system.WINDOWS:  # a symbolic link needs a privilege
+            table.content.copy_to(path)
+        elif isinstance(table.content, ScratchTable):
             path.symlink_to(table.content.path)
         else:
             path.touch(0o600)
