@@ -21,6 +21,9 @@ _GROWTH = 0.06  # a tensor's rate is at least this share of its root mean square
 # Noise moves weights too, which raises their rate in turn. A longer study than this grows its rates more slowly, so
 # that this feedback stays bounded.
 _MAX_FULL_GROWTH_ROUNDS = 400
+# A step's length grows with the square root of the number of weights. A smaller model than this gets a higher rate.
+_FEW_WEIGHTS = 400
+_MAX_RAISED_RATE = 0.12
 _DECAY_SHARE = 0.25  # the rates fall to 0 over this last share of the rounds
 _COLUMNS = 3
 _STRIPE_ELEMENTS = _COLUMNS * 2**18  # whole rows of the state
@@ -74,14 +77,21 @@ def measure_progress(state: WeightFile) -> Progress:
     return Progress(distances, momentum_square, moving_weights)
 
 
-def with_growing_rates(adam: Optimizer, progress: Progress, round_: int, rounds: int) -> GrowingRates:
+def choose_first_rate(learning_rate: float, weights: int) -> float:
+    """Return the rate from which all tensors start, in a model with this many trained weights."""
+    raised_rate = learning_rate * math.sqrt(_FEW_WEIGHTS / max(1, weights))
+    return max(learning_rate, min(raised_rate, _MAX_RAISED_RATE))
+
+
+def with_growing_rates(adam: Optimizer, progress: Progress, round_: int, rounds: int, weights: int) -> GrowingRates:
     """Return the optimizer of a step round. No tensor's rate is below that of `adam`, until the rates fall."""
+    first_rate = choose_first_rate(adam.learning_rate, weights)
     growth = _GROWTH * math.sqrt(min(1, _MAX_FULL_GROWTH_ROUNDS / rounds))
     remaining_share = 1 - round_ / rounds
     schedule = min(1, remaining_share / _DECAY_SHARE)
     rates = {}
     for name, distance in progress.distances.items():
-        rates[name] = schedule * max(adam.learning_rate, growth * distance)
+        rates[name] = schedule * max(first_rate, growth * distance)
     return GrowingRates(
         learning_rate=schedule * adam.learning_rate,
         first=(*adam.first, 0.0),

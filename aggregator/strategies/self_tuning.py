@@ -55,9 +55,10 @@ def plan_tuned_round(strategy: FedAdaptive, inputs: Inputs, adam: Optimizer) -> 
     }
     record = record.model_copy(update=momentum_figures)
 
-    target = clip_control.choose_target(mean_noise_sd * math.sqrt(_count_trained(inputs) / rounds))
+    weights = _count_trained(inputs)
+    target = clip_control.choose_target(mean_noise_sd * math.sqrt(weights / rounds))
     next_clip_norm = clip_control.adjust_clip_norm(clip_norm, statistics, record.smoothed_mass, target)
-    plan = stepped_mean(inputs, "examples", with_growing_rates(adam, progress, round_, rounds))
+    plan = stepped_mean(inputs, "examples", with_growing_rates(adam, progress, round_, rounds, weights))
     return replace(plan, metadata=_make_metadata(next_clip_norm, record))
 
 
@@ -68,7 +69,8 @@ def _plan_unclipped_round(inputs: Inputs, adam: Optimizer) -> AggregationPlan:
     else:
         progress = measure_progress(inputs.before)
     round_ = int(inputs.model.layout.metadata["round"])
-    return stepped_mean(inputs, "examples", with_growing_rates(adam, progress, round_, inputs.settings.rounds))
+    optimizer = with_growing_rates(adam, progress, round_, inputs.settings.rounds, _count_trained(inputs))
+    return stepped_mean(inputs, "examples", optimizer)
 
 
 def _plan_histogram_round(inputs: Inputs, adam: Optimizer) -> AggregationPlan:

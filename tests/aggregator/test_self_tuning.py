@@ -8,6 +8,7 @@ from scipy.special import expit
 
 from fedbucket.aggregator.inspection import verify
 from fedbucket.aggregator.strategies.clip_control import choose_first_clip_norm
+from fedbucket.aggregator.strategies.growing_rates import choose_first_rate
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.protocol import keys
@@ -38,7 +39,7 @@ def test_first_round_finds_the_scale_and_takes_no_step(masked, absent):
     federation.run(duplicates=True)
     assert federation.mean(1) == 0
     assert federation.metadata(1)["clip_norm"] == "16.0"  # twice every example's norm
-    assert federation.mean(2) == pytest.approx(2 * 0.015, rel=1e-3)  # Adam's first step is (1 − β₁)/√(1 − β₂) = 2
+    assert federation.mean(2) == pytest.approx(2 * 0.12, rel=1e-3)  # Adam's first step is (1 − β₁)/√(1 − β₂) = 2
     # Nothing is clipped, and the target share is 0.1.
     assert float(federation.metadata(2)["clip_norm"]) == pytest.approx(16 * np.exp(-0.5 * 0.1), rel=0.03)
     assert list_verdicts(federation) == {"good"}
@@ -123,6 +124,13 @@ def test_unsafe_clipping_is_refused_before_training(metadata):
     assert not Ledger(federation.states["alder"], "data").charges(federation.settings.sha256)
 
 
+@pytest.mark.parametrize(
+    ("rate", "weights", "expected"), [(0.015, 10_000, 0.015), (0.015, 100, 0.03), (0.015, 2, 0.12), (0.5, 2, 0.5)]
+)
+def test_a_small_model_starts_at_a_higher_rate(rate, weights, expected):
+    assert choose_first_rate(rate, weights) == pytest.approx(expected)
+
+
 def test_gradients_of_zero_do_not_set_the_scale():
     shares = np.zeros(64)
     shares[0] = 0.9
@@ -131,13 +139,13 @@ def test_gradients_of_zero_do_not_set_the_scale():
     assert choose_first_clip_norm(shares, noise_sd=0.01) == 2
 
 
-@pytest.mark.parametrize(("strategy", "first_step"), [({}, 2), (FIXED, 1)])
-def test_weight_decay_shrinks_trained_weights_only(strategy, first_step):
+@pytest.mark.parametrize(("strategy", "first_step", "rate"), [({}, 2, 0.12), (FIXED, 1, 0.015)])
+def test_weight_decay_shrinks_trained_weights_only(strategy, first_step, rate):
     settings = tuned_settings(strategy=strategy | {"weight_decay": 2.0}, train={"untrained": ["frozen"]})
     federation = TunedFederation(settings, start=5.0)
     federation.initial["frozen"] = np.full(3, 0.1)
     federation.run()
-    assert federation.mean(first_step) == pytest.approx(5 + 2 * 0.015 - 0.015 * 2.0 * 5, rel=1e-4)
+    assert federation.mean(first_step) == pytest.approx(5 + 2 * rate - 0.015 * 2.0 * 5, rel=1e-4)
     np.testing.assert_allclose(layout.load(federation.read_model(4))["frozen"], 0.1, rtol=1e-6)
 
 

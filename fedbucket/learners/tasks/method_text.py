@@ -92,7 +92,10 @@ def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:
         learning_rate = format_compact(values["learning_rate"])
         yield f"The server optimizer had a learning rate of {learning_rate}, with {series(others)}."
     if settings.has_growing_rates:
-        yield "Each tensor's rate grew with the distance that it had moved, and all rates fell towards 0 at the end."
+        yield (
+            "Each tensor's rate was raised from there, according to the model's size and the distance that the tensor "
+            "had moved. All rates fell towards 0 at the end."
+        )
 
 
 def _describe_optimizer_options(train: TrainSettings) -> Iterator[str]:

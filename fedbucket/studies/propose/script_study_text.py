@@ -52,7 +52,9 @@ def list_script_fields(
     if settings.guarantee is not None and settings.samples_rounds:
         fields["Sample"] = f"each round secretly samples {settings.guarantee.round_sampling_rate:g} of the examples"
     if settings.is_self_tuning:
-        fields["Tuning"] = "the study finds its own clip norm and learning rates; scale the inputs to about ±1"
+        fields["Tuning"] = (
+            "the study finds its own clip norm and learning rates; centre the inputs, and scale them to ±1"
+        )
     elif settings.guarantee is not None and settings.protects_examples:
         fields["Tuning"] = f"a fixed clip norm of {settings.guarantee.clip_norm:g}, and a fixed learning rate"
     fields["Privacy"] = describe_privacy(settings)
