@@ -46,9 +46,11 @@ def describe_privacy(settings: FederationSettings) -> str:
 
 def describe_quorum(settings: FederationSettings) -> str:
     """Return the remark on the quorum that is appended to the list of sites."""
-    if settings.secure_aggregation:  # a new study's quorum is then the number of its sites
-        return "; all must answer each round"
-    return ""
+    if settings.secure_aggregation is None:
+        return ""
+    if settings.round.quorum < len(settings.client):
+        return f"; {settings.round.quorum} must answer each round"
+    return "; all must answer each round"
 
 
 def list_fields(trial: Trial) -> dict[str, str]:

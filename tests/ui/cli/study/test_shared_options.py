@@ -123,3 +123,7 @@ def test_a_plain_task_can_be_protected_afterwards():
 def test_a_repeated_from_keeps_every_table():
     create("--from a.csv --from b.csv c.csv --target outcome")
     assert list(read_federation(Path("study/federation.toml")).roster) == ["a", "b", "c"]
+
+
+def test_the_summary_states_a_chosen_quorum():
+    assert "3 must answer" in run_successfully("new", "study", "--epsilon", 4, "--sites", 4, "--quorum", 3)
