@@ -14,7 +14,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from statistics import fmean
 from tempfile import TemporaryDirectory
 
 import click
@@ -92,7 +91,7 @@ def measure_time(rounds: int) -> None:
     publish({"cpu_seconds": seconds}, out=None)
 
 
-def _measure_coverage(job: Job, rows: int, runs: int) -> dict[str, float]:
+def _measure_coverage(job: Job, rows: int, runs: int) -> dict[str, str]:
     """Return how often a sample's interval covers the gain of a pooled model over a small site's, on all test rows."""
     task = task_of({"model": job.build, "data": lambda *_: None, "loss": job.loss}, version="")
     training = TensorDataset(*job.train)
@@ -108,7 +107,7 @@ def _measure_coverage(job: Job, rows: int, runs: int) -> dict[str, float]:
         for name, gain in gains(score_measures(task, pooled, sample), score_measures(task, alone, sample)).items():
             if gain.low is not None and gain.high is not None:
                 covered[name].append(gain.low <= true_gains[name].gain <= gain.high)
-    return {name: round(fmean(hits), 3) for name, hits in covered.items()}
+    return {name: f"{sum(hits)} of {len(hits)}" for name, hits in covered.items()}
 
 
 @main.command()

@@ -3,7 +3,7 @@
 import shutil
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -24,6 +24,7 @@ from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.reports.content.run_summary import read_run_file
+from fedbucket.reports.runs.downloads import release_downloads
 from fedbucket.reports.runs.folder import LocalSettings, RunFolder, read_folder
 
 _MARKER = "rehearsal"  # a field of summary.json
@@ -91,7 +92,9 @@ def rehearse(
 
     run.create()
     progress = _RoundsOnly(show, folder.settings.total_rounds)
-    with Simulator(folder, run, tasks=functions) as executor:
+    with ExitStack() as stack:
+        stack.callback(release_downloads, run)
+        executor = stack.enter_context(Simulator(folder, run, tasks=functions))
         LocalFederation(folder, run, executor, Queue(chaos=None), progress).run(init=None)
         fields = {_MARKER: True, "task": None, "task_sha256": None}
         write_results(folder, run, executor, progress, fields, report=keeps_buckets)

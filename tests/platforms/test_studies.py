@@ -126,3 +126,15 @@ def test_consortium_with_its_state_in_buckets(s3):
             study_path = re.search(r'href="([^"]*/studies/[^"]*study)"', overview.read().decode())[1]
         with browser.open(urljoin(link[0], study_path), timeout=120) as page:
             assert "ε" in page.read().decode()
+
+
+@pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
+def test_rehearsal_of_a_module():
+    import torch
+
+    rows = (torch.eye(3).repeat(100, 1), torch.arange(3).repeat(100))
+    run = fedbucket.simulate(
+        torch.nn.Linear(3, 3), rows, sites=3, test=rows, rounds=5, learning_rate=0.3, baselines=False
+    )
+    assert run.summary["metrics"]["federated"]["accuracy"] == 1
+    assert list(scratch_root().iterdir()) == []

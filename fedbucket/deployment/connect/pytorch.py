@@ -121,6 +121,13 @@ def arrange_rehearsal(
     return sizes, examples.list_functions(model, **optional)
 
 
+def check_privately(functions: Functions, settings: FederationSettings) -> None:
+    """Raise TaskError if a private study with these settings would refuse a rehearsal's model or loss."""
+    from fedbucket.learners.neural.rehearsal.site import RehearsalKind
+
+    RehearsalKind(settings, functions).check_task()
+
+
 def keeping_generators() -> AbstractContextManager[None]:
     """Return a context that allows gradients, and leaves the user's random generators as they were."""
     from fedbucket.learners.neural.script_model import training_in_script

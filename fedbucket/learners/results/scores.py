@@ -15,6 +15,7 @@ Answer = Literal["majority class", "mean", "constant"]
 
 RATIO = "predicted_over_observed"  # it is best at 1, so a difference in it is no gain
 CONSTANT_LOSS = "loss_of_constant"
+NO_LOWER_LOSS = "On held-out examples, the model's loss is no lower than that of a constant prediction."
 
 _ERROR_METRIC_WORDS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
 # These also match within a word, as in "logloss" and "BCELoss".

@@ -127,7 +127,10 @@ def _tabulate_test_gains(run: RunFacts, headings: Mapping[str, str]) -> Iterator
     if "accuracy" in run.results:
         notes.append(_PERCENTAGE_POINTS_NOTE)
     columns = [f"Over {headings[baseline].lower()}" for baseline in baselines]
-    yield Table("gains", f"Gain of the federated model ({CI})", ("Measure", *columns), tuple(rows), tuple(notes))
+    caption = "Gain of the federated model"
+    if any(map(_has_interval, run.results.values())):
+        caption += f" ({CI})"
+    yield Table("gains", caption, ("Measure", *columns), tuple(rows), tuple(notes))
 
 
 def tabulate_rivals(run: RunFacts) -> Iterator[Table]:
@@ -176,7 +179,9 @@ def tabulate_sites(run: RunFacts, name: str) -> Table:
 
     head = ["Site", "Rows", *_model_headings(run, models)]
     if gains:
-        head.append(f"Federated gain over {baseline} ({CI})")
+        head.append(f"Federated gain over {baseline}")
+    if any(gain.low is not None for gain in gains.values()):
+        head[-1] += f" ({CI})"
     notes = tuple(_list_site_notes(run, name, models, has_gains=bool(gains)))
     axis = Axis(f"Gain over {baseline}", reference=0.0)
     metric_index = list_site_metrics(run).index(name)

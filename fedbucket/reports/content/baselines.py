@@ -9,6 +9,7 @@ A metric's values are keyed by model: "alone" is the local-only model, and "pool
 study of a table, each site may also fit boosted trees (`has_boosting`). `BEST_ALONE` is then its better local model.
 """
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -17,7 +18,7 @@ from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import Exhibit, Table
 from fedbucket.learners.results.gains import gains_of
 from fedbucket.learners.results.lenient import as_mapping
-from fedbucket.learners.results.scores import CONSTANT_LOSS, RATIO
+from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS, RATIO
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.baseline_exhibits import (
@@ -85,6 +86,8 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
     notices = []
     if parsed.near_constant:
         notices.append(_warn_of_constant(parsed))
+    elif _has_loss_of_constant(run):
+        notices.append(replace(_warn_of_constant(parsed), sentence=NO_LOWER_LOSS))
     return StudyResult(
         title="",
         answer=answer,
@@ -109,6 +112,15 @@ def _arrange_for_own_rows(run: RunFacts, name: str, by_site: Table) -> tuple[lis
     if split:  # the table of means will be collapsed, so repeat its note on the data split in a visible table
         by_site = replace(by_site, notes=(split, *by_site.notes))
     return [*curves, by_site], [means, *test_tables]
+
+
+def _has_loss_of_constant(run: RunFacts) -> bool:
+    """Return whether the loss is no lower than a constant's, on the test set or in the sites' last reports."""
+    if "loss" in run.results:
+        losses = run.results["loss"].values
+        return losses.get("federated", -math.inf) >= losses.get("constant", math.inf)
+    reported = run.rounds[-1].shared_mean if run.rounds else {}
+    return reported.get("loss", -math.inf) >= reported.get(CONSTANT_LOSS, math.inf)
 
 
 def _warn_of_constant(summary: RunSummary) -> Notice:
@@ -296,8 +308,9 @@ def _describe_methods(run: RunFacts) -> Iterator[str]:
     for client in run.by_client:
         results += client.results.values()
     if any("alone" in result.values for result in results):
-        past_tense = BASELINE_TRAINING.replace(" are ", " were ")
-        yield f"{past_tense} Confidence intervals of their differences are by the jackknife."
+        yield BASELINE_TRAINING.replace(" are ", " were ")
+        if any(_list_intervals(result.gains.values()) for result in results):
+            yield "Confidence intervals of their differences are by the jackknife."
     if has_boosting(run):
         yield (
             "Gradient-boosted trees were fitted in the same way. Gains at a site are over its additive model or its "

@@ -33,7 +33,8 @@ class RehearsedRun(Run):
         tables = list(tabulate_rivals(self._recorded.run))
         for table in tables:
             lines += describe_table(table)
-        sentences = self._recorded.result.context if tables else [self.result.answer or self.ending]
+        has_only_test_table = len(tables) == 1  # the answer would then repeat it
+        sentences = self._recorded.result.context if has_only_test_table else [self.result.answer or self.ending]
         notes = [notice.line for notice in self.result.notices if notice.severity == "note"]
         lines.append("")
         for text in (*sentences, *notes, f"Privacy: {self.result.privacy}"):

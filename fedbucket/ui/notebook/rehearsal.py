@@ -2,16 +2,18 @@
 
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fedbucket.deployment.connect.pytorch import arrange_rehearsal, keeping_generators
+from fedbucket.deployment.connect.pytorch import arrange_rehearsal, check_privately, keeping_generators
 from fedbucket.extras import require_extra, wrap_user_errors
 from fedbucket.files import private_scratch
+from fedbucket.learners.kind import Functions
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.runs.rehearsed import RehearsedRun
 from fedbucket.reports.runs.run import Run, require_learning
-from fedbucket.studies.create.external import ExternalRequest
+from fedbucket.studies.create.external import ExternalRequest, draft_settings
 from fedbucket.studies.create.methods import FULL_BATCH_ROUNDS
 from fedbucket.studies.create.protection import DEFAULT_EPSILON
 from fedbucket.ui.notebook.script_study import write_script_study
@@ -68,8 +70,7 @@ def simulate(
             require_replaceable(Path(out))
         sizes, functions = arrange_rehearsal(model, data, test, sites, loss=loss, collate=collate, metrics=metrics)
         request = ExternalRequest(b"", sizes, epsilon, rounds=rounds, clip_norm=clip_norm, learning_rate=learning_rate)
-        _, notices = write_script_study(scratch / _NAME, request, model, loss)
-        warn_of(notices)
+        notices = _write_study(scratch / _NAME, request, model, functions)
         if test is None:
             notices.append(_NO_TEST_SET)
         folder = scratch / "run"
@@ -82,6 +83,16 @@ def simulate(
         run = RehearsedRun(Path(out or folder).resolve(), functions["model"], is_kept=out is not None)
     _announce(run, notices, quiet)
     return run
+
+
+def _write_study(folder: Path, request: ExternalRequest, model: Any, functions: Functions) -> list[Notice]:
+    """Write the study, and issue and return its warnings."""
+    _, notices = write_script_study(folder, request, model, functions.get("loss"))
+    if request.epsilon is None:  # the loss still sees single examples, so class weights would cancel in silence
+        private_request = replace(request, epsilon=DEFAULT_EPSILON, unit="example", sampling_probability=1.0)
+        check_privately(functions, draft_settings(_NAME, private_request))
+    warn_of(notices)
+    return notices
 
 
 def _announce(run: RehearsedRun, earlier_notices: list[Notice], quiet: bool) -> None:

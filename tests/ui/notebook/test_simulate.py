@@ -3,6 +3,7 @@
 import copy
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import torch
 from sklearn.metrics import roc_auc_score
@@ -27,6 +28,7 @@ def draw(rows):
 
 SITES = {site: draw(rows) for site, rows in SIZES.items()}
 TEST = draw(300)
+FRAME = pd.DataFrame(TEST[0].numpy(), columns=["age", "dose"])
 
 
 @pytest.fixture(autouse=True)
@@ -137,6 +139,30 @@ def test_old_rounds_leave_memory_and_a_poor_fit_is_still_reported(monkeypatch, c
     assert len(stored) <= 12
 
 
+def test_a_poor_loss_gets_a_warning_despite_a_good_auc():
+    model = nn.Linear(2, 1)
+    model.load_state_dict({"weight": torch.tensor([[40.0, 0.0]]), "bias": torch.tensor([-20.0])})
+    run = simulate(model)
+    assert run.summary["metrics"]["federated"]["auc"] > 0.8
+    assert "no-better-than-constant" in [notice.code for notice in run.result.notices]
+
+
+def test_an_auc_of_few_events_gets_no_interval():
+    run = simulate(test=(TEST[0], (torch.arange(300) < 9).float()[:, None]))
+    assert run.summary["gains"]["constant"]["auc"]["low"] is None
+
+
+def test_the_constant_minimises_a_classifiers_own_loss():
+    def shifted_loss(output, target):
+        return nn.functional.cross_entropy(output + torch.tensor([3.0, 0.0]), target)
+
+    inputs, events = TEST
+    rows = (inputs, events[:, 0].long())
+    run = simulate(nn.Linear(2, 2), {"north": rows}, shifted_loss, test=rows)
+    entropy = torch.distributions.Bernoulli(events.mean()).entropy().item()
+    assert run.summary["metrics"]["constant"]["loss"] == pytest.approx(entropy, rel=1e-3)
+
+
 def test_large_inputs_are_named_in_the_result():
     run = simulate(data={"north": (TEST[0] + 60, TEST[1])}, rounds=20, test=None)
     assert "Centre and scale" in repr(run.result)
@@ -167,6 +193,9 @@ def test_an_example_may_be_a_patient_with_many_rows():
         ({"test": (TEST[0] * torch.nan, TEST[1])}, "^test: .*NaN"),
         ({"metrics": {"auc": 1}}, "expected a function"),
         ({"loss": None}, "BCEWithLogitsLoss"),
+        ({"loss": None, "epsilon": None}, "BCEWithLogitsLoss"),
+        ({"data": {"a": (FRAME, TEST[1])}, "test": (FRAME[["dose", "age"]], TEST[1])}, "^test: .*'dose' moves"),
+        ({"data": {"a": (FRAME, TEST[1]), "b": (FRAME[["dose", "age"]], TEST[1])}}, "^data: .*'dose' moves"),
         ({"rounds": 0}, "rounds"),
         ({"epsilon": None, "clip_norm": 1}, "nothing is clipped"),
     ],

@@ -42,7 +42,7 @@ def fit_constant(task: Task, module: Module, dataset: Dataset[Any], device: str 
         targets = [part.targets for parts in load_batches(task, dataset, batch_size=_BATCH_SIZE) for part in parts]
     aligned = align_labels(output, batch.targets)
     if aligned is not None:
-        return _fit_class_shares(aligned[0], targets)
+        return _fit_classes(task, output, aligned[0], targets)
 
     tensors = list_tensors(output)
     if not all(tensor.is_floating_point() and tensor.shape[:1] == (count_rows(batch.targets),) for tensor in tensors):
@@ -53,15 +53,24 @@ def fit_constant(task: Task, module: Module, dataset: Dataset[Any], device: str 
     return None if values is None else lambda _, batch_targets: _repeat(values, output, batch_targets)
 
 
-def _fit_class_shares(scores: Tensor, targets: Sequence[Tensor]) -> Constant | None:
-    """Return the constant that predicts each class's share. `scores` are a batch's, with the classes on axis 1."""
+def _fit_classes(task: Task, output: Any, scores: Tensor, targets: Sequence[Tensor]) -> Constant | None:
+    """Return a classifier's constant. `scores` are those of a batch's `output`, with the classes on axis 1.
+
+    The classes' shares are best under cross entropy. Another loss is minimised, if each row has one label.
+    """
     classes = scores.shape[1]
     labels = torch.cat([batch[batch != IGNORED].long() for batch in targets])
     if not len(labels) or labels.min() < 0 or labels.max() >= classes:
         return None
     shares = torch.bincount(labels, minlength=classes) / len(labels)
     are_probabilities = (scores >= 0).all() and torch.allclose(scores.sum(dim=1).float(), torch.ones(1), atol=1e-3)
-    values = shares if are_probabilities else shares.clamp(min=_MIN_SHARE).log()
+    normalise = partial(torch.softmax if are_probabilities else torch.log_softmax, dim=0)
+    logits = shares.clamp(min=_MIN_SHARE).log()
+    if task.has_own_loss and isinstance(output, Tensor) and output.ndim == 2:
+        best_logits = _minimise(lambda trial: _compute_mean_loss(task, output, targets, normalise(trial)), logits)
+        if best_logits is not None:
+            logits = best_logits
+    values = normalise(logits)
 
     def predict(output: Any, batch_targets: Any) -> Any:
         constant = with_scores(output, torch.empty_like(find_scores(output)))

@@ -43,6 +43,7 @@ def arrange_examples(data: Any, test: Any, sites: int | None) -> SiteExamples:
     """Return the data sets by site; raises RequestError or TaskError for an argument of another form."""
     if isinstance(data, Mapping) and sites is not None:
         raise RequestError("sites", "divides one data set, but `data` already has one per site: leave it out")
+    _require_same_column_order(data, test)
     if sites is not None:
         training = _divide(to_dataset(data, "data"), sites)
     elif isinstance(data, Mapping) and data:
@@ -58,6 +59,28 @@ def arrange_examples(data: Any, test: Any, sites: int | None) -> SiteExamples:
     if held_out.keys() != training.keys():
         raise RequestError("test", f"expected one data set, or one for each of {join_first_few(list(training))}")
     return SiteExamples(training, held_out, test=ConcatDataset(held_out.values()))
+
+
+def _require_same_column_order(data: Any, test: Any) -> None:
+    """Raise RequestError if a column has different positions in two data frames, which are read by position."""
+    positions: dict[tuple[int, Any], int] = {}
+    for argument, value in {"data": data, "test": test}.items():
+        datasets = value.values() if isinstance(value, Mapping) else [value]
+        for dataset in datasets:
+            for (part, name), position in _locate_columns(dataset).items():
+                if positions.setdefault((part, name), position) != position:
+                    problem = f"expected the columns in one order in all data frames, but {name!r} moves"
+                    raise RequestError(argument, f"{problem}: select them with frame[columns]")
+
+
+def _locate_columns(dataset: Any) -> dict[tuple[int, Any], int]:
+    """Return each column's position, by its frame's index in a tuple (inputs, targets) and its name."""
+    positions = {}
+    if isinstance(dataset, tuple):
+        for part, frame in enumerate(dataset):
+            for position, name in enumerate(getattr(frame, "columns", ())):
+                positions[part, name] = position
+    return positions
 
 
 def _read_by_site(datasets: Mapping[Any, Any], argument: str) -> dict[str, Any]:

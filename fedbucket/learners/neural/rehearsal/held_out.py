@@ -10,7 +10,7 @@ from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_examp
 from fedbucket.learners.neural.rehearsal.measures import compute_measures, total_batches, warn_of_event_count
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into
-from fedbucket.learners.results.scores import CONSTANT_LOSS
+from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 
@@ -34,6 +34,5 @@ def measure_held_out(task: Task, model: bytes, held_out: Dataset[Any], device: s
     if "loss" not in measures:
         notices.append(Notice("withheld", "The loss is not finite.", remedy="Look for NaN in the held-out examples."))
     elif CONSTANT_LOSS in measures and measures["loss"] >= measures[CONSTANT_LOSS]:
-        sentence = "On these examples, the model's loss is no lower than that of a constant prediction."
-        notices.append(Notice("no-better-than-constant", sentence))
+        notices.append(Notice("no-better-than-constant", NO_LOWER_LOSS))
     return measures, notices

@@ -32,6 +32,7 @@ Constant = Callable[[Any, Any], Any]
 """(output, targets) → an output of the same form that predicts the same for every row."""
 
 _CALIBRATED_RATIOS = (0.8, 1.25)
+_MIN_EVENTS = 10  # with fewer rows of either outcome, the interval of an AUC covers too rarely
 _CLEAR_DIFFERENCE = 3  # standard deviations of a count of events
 
 
@@ -150,9 +151,18 @@ def score_measures(task: Task, module: Module, dataset: Dataset[Any], constant: 
         return compute_measures([batch for totals in totals_by_group if totals is not left_out for batch in totals])
 
     replicates = tuple(map(measure_without, totals_by_group)) if examples > 1 else ()
+    has_few_events = _count_rarer_outcome([batch for totals in totals_by_group for batch in totals]) < _MIN_EVENTS
     for replicate in replicates:
+        if has_few_events:
+            replicate.pop("auc", None)
         replicate.pop("loss", None)  # it gets no interval, because a test set can lack the few rows that dominate it
     return Scores(rows=examples, metrics=measure_without(None), partial=replicates)
+
+
+def _count_rarer_outcome(totals: Sequence[BatchTotals]) -> int:
+    outcomes = [batch.events for batch in totals if batch.events is not None]
+    events = sum(int(batch.sum()) for batch in outcomes)
+    return min(events, sum(map(len, outcomes)) - events)
 
 
 def warn_of_event_count(totals: Sequence[BatchTotals]) -> list[Notice]:

@@ -15,6 +15,7 @@ from fedbucket.client.preflight import PreflightResult
 from fedbucket.learners.kind import Functions
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.neural.assessment.evaluation import evaluate, predictions
+from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.kind import NeuralKind
 from fedbucket.learners.neural.rehearsal.constant import fit_constant
 from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_example
@@ -52,9 +53,16 @@ class RehearsalKind(NeuralKind):
     @cached_property
     def batch_task(self) -> Task:
         """The task for all work on batches of several examples."""
+        return with_loss_per_example(self._script_task, self._read_first_site())
+
+    def check_task(self) -> None:
+        """Raise TaskError if the model or the loss fails the study's checks on synthetic examples."""
+        check_task(self._script_task, self._read_first_site(), self.settings, "cpu")
+
+    def _read_first_site(self) -> Dataset[Any]:
         examples = self._script_task.data(self.settings.roster[0], "train")
         assert examples is not None, "every site of a rehearsal has examples"
-        return with_loss_per_example(self._script_task, examples)
+        return examples
 
     def load_task(self) -> Task:
         return self._script_task if self.settings.uses_dp else self.batch_task
