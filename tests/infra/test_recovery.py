@@ -61,6 +61,21 @@ def test_new_and_outdated_folders_keep_members_and_settings(deployed):
     assert deployed.granted == []
 
 
+def test_a_removal_whose_apply_failed_is_reported_and_can_be_repeated(deployed):
+    deployed.run("parent", "admit --remove lyon --apply", status=1)
+    assert "lyon is removed, but may still have access" in deployed.run("parent", "admit")
+    deployed.run("parent", "admit --remove lyon --auto-approve")
+    assert deployed.granted == []
+    assert "lyon" not in deployed.run("parent", "admit")
+
+
+def test_a_budget_that_was_lowered_in_the_wrong_file_is_reported(deployed):
+    assert "cloud/client.toml" in deployed.deploy_lyon("--budget 3", status=1)
+    file = deployed.root / "lyon/client.toml"
+    file.write_text(file.read_text().replace("epsilon = 10.0", "epsilon = 3.0"))
+    assert "rises from ε = 3 to 10" in deployed.run("lyon", f"join {deployed.invitation} --auto-approve")
+
+
 def test_a_site_keeps_its_limits_tasks_and_key(deployed):
     (deployed.root / "lyon/task.py").write_text("import torch\n")
     deployed.deploy_lyon("--require-dp --task task.py --approver group:dpo@lyon.example")

@@ -79,6 +79,12 @@ def update_baseline(root: Root) -> None:
         _advance_baseline(root, outputs["root_files"]["value"])
 
 
+def list_pending_revocations(root: Root) -> list[str]:
+    """Return the parties whose card was in the last known apply, and has since been deleted."""
+    applied_cards = [root.folder / name for name in _read_baseline(root) or {} if name.startswith("cards/")]
+    return sorted(path.stem for path in applied_cards if not path.exists())
+
+
 def require_members_cards(root: Root, revoked: Collection[str]) -> None:
     """Raise SettingsError if applying a parent's root would revoke a member's access, or grant access to a non-member.
 

@@ -83,7 +83,7 @@ def select_federation(
     if matches:
         raise SettingsError(source, [f"name one study {selection_hint}; it has {', '.join(matches)}"])
     expected = wanted or "a study"
-    available = ", ".join(names) or "none"
+    available = ", ".join(names) or "none. A new study can take ten minutes to reach a site with cloud functions"
     raise SettingsError(source, [f"expected {expected}; it has {available}"])
 
 

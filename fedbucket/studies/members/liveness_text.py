@@ -152,7 +152,7 @@ def ask_to_propose(outdated_members: Sequence[str]) -> str:
     return (
         f"{series(outdated_members)} may still run {FIRST_VERSION}, which can neither read nor decline this study. "
         "Such a member can approve no other study until it upgrades, even if it is not in this study. "
-        "Propose it anyway?"
+        "A new deployment reports its version within ten minutes. Propose it anyway?"
     )
 
 

@@ -72,7 +72,9 @@ def command(
         if consortium is None and verified_cards and list_member_lists(store, verified_cards[0].consortium):
             consortium = verified_cards[0].consortium
         current = find_consortium(store, consortium)
-        members = change_members(current, verified_cards, replaced, removed)
+        unrevoked = cloud_parent.list_unrevoked(terraform_root, current)  # removing one again repeats a failed apply
+        newly_removed = [client for client in removed if client not in unrevoked]
+        members = change_members(current, verified_cards, replaced, newly_removed)
         for client in replaced:
             if current.signing_keys.get(client) == members.signing_keys.get(client):
                 sentence = f"--replace {client} replaces nothing: this card has the key that is already admitted."
@@ -80,7 +82,7 @@ def command(
         # A member without cloud functions has no Terraform card, and maps to None.
         updates = {card.member.id: terraform_cards.get(card.member.id) for card in verified_cards}
         updates = cloud_parent.add_machine_cards(updates, identities, parent, members, terraform_root)
-        losses = confirm_losses(store, current, members, yes=yes, revokes_access=terraform_root is not None)
+        losses = confirm_losses(store, current, members, yes=yes, revokes_access=deployment.auto_approve)
         policies = _write_policies(parent, members, out)
         publish_members(store, current, members)
         withdraw_sites(store, losses)
@@ -94,6 +96,8 @@ def command(
             is_applied = deployment.apply_root(terraform_root, finishing="fedbucket admit", revoked=updates.keys())
             if is_applied:
                 cloud_parent.write_replies(terraform_root, members, parent)
+        else:
+            cloud_parent.warn_of_unrevoked(unrevoked)
 
 
 def _write_policies(parent: str, members: Members, out: Path) -> list[Path]:

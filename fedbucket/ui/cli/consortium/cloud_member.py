@@ -33,12 +33,20 @@ from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import kind_named
 from fedbucket.protocol.consortium.invitations import Card, Invitation
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.members.joining import Draft
+from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.consortium import cloud_setup
 from fedbucket.ui.cli.consortium.cloud_options import CloudOptions
 
-_HEADING = "# The functions' settings, as deployed. To change them, edit {source} and rerun `fedbucket join --apply`.\n"
+_HEADING = "# The functions' settings, as deployed. To change them, edit {source} and rerun `join` with --apply.\n"
+_REPLACED_TABLE = Notice(
+    "table-changed",
+    "If this table differs from the last upload, your site stops answering the studies that it has approved.",
+    remedy="Upload only between studies.",
+)
 
 
 def plan_root(
@@ -88,6 +96,8 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
         build_package(root.folder, record.cloud, options.libraries, click.echo, has_job=bool(variables.get("job")))
         if options.upload:  # last, so that a table is uploaded only after every check
             draft, upload = _plan_upload(root, record, draft, options)
+            if draft.path.exists():
+                echo_notice(_REPLACED_TABLE)
             upload()
     start_baseline(root, record)
     root.write(record, variables)
@@ -113,6 +123,26 @@ def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, di
     if not is_applied:
         raise root.not_applied()
     return Draft(client, _HEADING.format(source=source) + deployed_text), cards[record.consortium]
+
+
+def refuse_changes(root: Root, client: Path, draft_from: Callable[[Path], Draft]) -> None:
+    """Raise SettingsError for an option that changes the deployed id or budget. It names the file to edit."""
+    try:
+        draft_from(client)
+    except SettingsError as error:
+        remedy = f"{client} is only a copy: make lasting changes in {root.folder / 'client.toml'}"
+        raise SettingsError(str(client), [f"{problem}. {remedy}" for problem in error.problems]) from error
+
+
+def warn_of_larger_budget(root: Root, deployed: Draft) -> None:
+    """Warn if the deployed settings replace a file with a smaller budget. It may have been lowered in the wrong file."""
+    before = read_client(deployed.path).budget if deployed.path.exists() else None
+    after = deployed.settings.budget
+    if before is None or after is None or after.epsilon <= before.epsilon:
+        return
+    sentence = f"Your budget rises from ε = {before.epsilon:g} to {after.epsilon:g} ({after.in_words})."
+    remedy = f"To lower it, edit {root.folder / 'client.toml'}, and repeat this command."
+    echo_notice(Notice("cloud-setup", sentence, remedy=remedy))
 
 
 def check_existing_client_file(root: Root, client: Path) -> None:

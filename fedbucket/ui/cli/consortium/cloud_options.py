@@ -27,9 +27,15 @@ from fedbucket.ui.cli.terminal import plain_errors
 
 Command = Callable[..., None]
 
+_NO_BACKEND = Notice(
+    "cloud-setup",
+    "This starts a new deployment, whose Terraform state is only in cloud/.",
+    remedy="To share the state, or to recover an existing deployment, use --create-backend or your cloud/backend.tf.",
+)
+
 TERRAFORM = (
     click.option("--apply", is_flag=True, help="Cloud: run Terraform in cloud/, which asks first, then finish."),
-    click.option("--auto-approve", is_flag=True, help="Cloud: like --apply, without Terraform's question."),
+    click.option("--auto-approve", is_flag=True, help="Cloud: like --apply, without any question."),
     click.option("--finish", is_flag=True, help="Cloud: finish after you have applied cloud/ yourself."),
 )
 PLACEMENT = (
@@ -152,6 +158,8 @@ class CloudOptions:
             raise click.UsageError("--create-backend and --upload change your cloud account: add --apply")
         if self.create_backend and not root.has_backend():
             self._create_backend(root, record)
+        if existing is None and self.applies and not root.has_backend():
+            echo_notice(_NO_BACKEND)
         self.recover(root, record)
         return root.read_record(side) or record
 

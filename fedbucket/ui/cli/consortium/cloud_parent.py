@@ -18,6 +18,7 @@ from fedbucket.deployment.cloud.machine_identities import (
     require_own_identities,
 )
 from fedbucket.deployment.cloud.terraform_cards import describe_identity
+from fedbucket.deployment.cloud.terraform_recovery import list_pending_revocations
 from fedbucket.deployment.cloud.terraform_root import FOLDER, Root
 from fedbucket.files import replacing
 from fedbucket.protocol.consortium.invitations import Invitation
@@ -91,6 +92,20 @@ def warn_of_missing_identities(cards: Mapping[str, dict[str, Any] | None], paren
             echo_notice(
                 Notice("cloud-setup", f"{client} runs on its own machine, and gets no access yet.", remedy=remedy)
             )
+
+
+def list_unrevoked(root: Root | None, members: Members) -> list[str]:
+    """Return the former members whose removal is not known to be applied."""
+    if root is None:
+        return []
+    return [client for client in list_pending_revocations(root) if client not in members.signing_keys]
+
+
+def warn_of_unrevoked(clients: Collection[str]) -> None:
+    """Warn of each former member in `list_unrevoked`."""
+    remedy = "Run `fedbucket admit --apply`, or --finish if you have applied cloud/ yourself."
+    for client in clients:
+        echo_notice(Notice("cloud-setup", f"{client} is removed, but may still have access.", remedy=remedy))
 
 
 def update_root(root: Root, cards: Mapping[str, dict[str, Any] | None], removed: Collection[str]) -> None:

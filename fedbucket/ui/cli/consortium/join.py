@@ -183,7 +183,7 @@ def command(
             raise click.UsageError("Terraform creates the buckets: leave out --state, --approvals and --masking-keys")
         cloud_member.check_existing_client_file(root, client)  # raises only for a client.toml without a Terraform root
         if client.exists():
-            draft_from(client)  # called only to refuse a changed id or budget
+            cloud_member.refuse_changes(root, client, draft_from)
         if not deployment.finish:
             # cloud/client.toml is Terraform's input. The member's own client.toml comes later, from Terraform's output.
             draft = join_with_limits(draft_from(root.folder / "client.toml"), relayed=True)
@@ -208,6 +208,7 @@ def _finish_cloud_member(
 ) -> None:
     """Write the member's files from the deployed settings, and print the next steps."""
     draft, terraform_card = cloud_member.read_deployment(root, record, client)
+    cloud_member.warn_of_larger_budget(root, draft)
     draft = joining.add_membership(draft, invitation)  # raises if the deployment used a different invitation
     # Select the member's default table for this consortium, with its data and its ledger unchanged.
     draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
@@ -348,5 +349,7 @@ def _next_steps(draft: Draft, invitation: Invitation, card: Card, out: Path) -> 
         yield from (f"  {shell.set_variable(name, value)}" for name, value in location.items() if value)
         for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
             yield f"  {shell.set_variable(name, '…')}"
+    elif invitation.cloud is not None:
+        yield "Also send this machine's Google or Entra identity, which the coordinator passes to `admit --identity`."
     yield f"Once admitted, keep `fedbucket client run {client}` running."
     yield f"Decide on each study with `fedbucket approve {client}`."
