@@ -21,8 +21,7 @@ _GROWTH = 0.06  # a tensor's rate is at least this share of its root mean square
 # Noise moves weights too, which raises their rate in turn. A longer study than this grows its rates more slowly, so
 # that this feedback stays bounded.
 _MAX_FULL_GROWTH_ROUNDS = 400
-# A step's length grows with the square root of the number of weights. A smaller model than this gets a higher rate.
-_FEW_WEIGHTS = 400
+_FEW_WEIGHTS = 100  # a smaller model, such as a linear one, starts at a higher rate, because each weight must move far
 _MAX_RAISED_RATE = 0.12
 _DECAY_SHARE = 0.25  # the rates fall to 0 over this last share of the rounds
 _COLUMNS = 3
@@ -79,7 +78,7 @@ def measure_progress(state: WeightFile) -> Progress:
 
 def choose_first_rate(learning_rate: float, weights: int) -> float:
     """Return the rate from which all tensors start, in a model with this many trained weights."""
-    raised_rate = learning_rate * math.sqrt(_FEW_WEIGHTS / max(1, weights))
+    raised_rate = learning_rate * _FEW_WEIGHTS / max(1, weights)
     return max(learning_rate, min(raised_rate, _MAX_RAISED_RATE))
 
 

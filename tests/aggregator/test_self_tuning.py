@@ -125,7 +125,7 @@ def test_unsafe_clipping_is_refused_before_training(metadata):
 
 
 @pytest.mark.parametrize(
-    ("rate", "weights", "expected"), [(0.015, 10_000, 0.015), (0.015, 100, 0.03), (0.015, 2, 0.12), (0.5, 2, 0.5)]
+    ("rate", "weights", "expected"), [(0.015, 10_000, 0.015), (0.015, 50, 0.03), (0.015, 2, 0.12), (0.5, 2, 0.5)]
 )
 def test_a_small_model_starts_at_a_higher_rate(rate, weights, expected):
     assert choose_first_rate(rate, weights) == pytest.approx(expected)
