@@ -32,7 +32,7 @@ from fedbucket.deployment.cloud.terraform_variables import (
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import kind_named
 from fedbucket.protocol.consortium.invitations import Card, Invitation
-from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.errors import FedbucketError, SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.visible import escape_invisible
@@ -126,16 +126,16 @@ def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, di
 
 
 def refuse_changes(root: Root, client: Path, draft_from: Callable[[Path], Draft]) -> None:
-    """Raise SettingsError for an option that changes the deployed id or budget. It names the file to edit."""
+    """Raise FedbucketError for an option that changes the deployed id or budget. It names the file to edit."""
     try:
         draft_from(client)
     except SettingsError as error:
         remedy = f"{client} is only a copy: make lasting changes in {root.folder / 'client.toml'}"
-        raise SettingsError(str(client), [f"{problem}. {remedy}" for problem in error.problems]) from error
+        raise FedbucketError(f"{error}\n{remedy}") from error
 
 
 def warn_of_larger_budget(root: Root, deployed: Draft) -> None:
-    """Warn if the deployed settings replace a file with a smaller budget. It may have been lowered in the wrong file."""
+    """Warn if the deployed settings replace a file with a smaller budget. A user may have edited that copy."""
     before = read_client(deployed.path).budget if deployed.path.exists() else None
     after = deployed.settings.budget
     if before is None or after is None or after.epsilon <= before.epsilon:
