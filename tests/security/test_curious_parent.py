@@ -463,7 +463,7 @@ def release_without_noise(
     def learn_and_record(assignment: Any) -> Learned:
         learned = learn(assignment)
         # `np.zeros` stands in for the source of normal random numbers.
-        difference, statement = assignment.mechanism.release(learned.difference, np.zeros)
+        difference, statement = assignment.mechanism.release(dict(learned.difference), np.zeros)
         releases.append(NoiselessRelease(difference, statement["sensitivity"]))
         return learned
 

@@ -52,5 +52,5 @@ def compute_step(federation, call, rows, weights=None):
     if weights is not None:
         assignment = replace(assignment, model=layout.dump(weights, {}))
     # Return the result of the training, instead of adding noise to it and uploading it.
-    round_.connection.submit_step = lambda _round, learn, _metrics: learn(assignment)
+    round_.connection.submit_step = lambda _round, learn, *_: learn(assignment)
     return answer(round_, call, rows).difference["weight"][0]  # the weight matrix has one row
