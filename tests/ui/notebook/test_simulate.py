@@ -161,6 +161,7 @@ def test_the_constant_minimises_a_classifiers_own_loss():
     run = simulate(nn.Linear(2, 2), {"north": rows}, shifted_loss, test=rows)
     entropy = torch.distributions.Bernoulli(events.mean()).entropy().item()
     assert run.summary["metrics"]["constant"]["loss"] == pytest.approx(entropy, rel=1e-3)
+    assert run.summary["metrics"]["constant"]["accuracy"] == pytest.approx(1 - events.mean().item())
 
 
 def test_large_inputs_are_named_in_the_result():

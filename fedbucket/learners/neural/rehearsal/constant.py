@@ -34,30 +34,36 @@ _SHRINKAGE = 0.5
 
 
 @restores_loss
-def fit_constant(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu") -> Constant | None:
-    """Return the best constant prediction; None if there is none, as for outputs whose shapes vary."""
+def fit_constant(
+    task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu", *, keeps_shares: bool = False
+) -> Constant | None:
+    """Return the constant with the lowest loss; None if there is none, as for outputs whose shapes vary.
+
+    With `keeps_shares`, a classifier's constant is each class's share under any loss, so it picks the majority class.
+    """
     batch, output = next(run_batches(task, module, dataset, device))
     output = to_device(output, "cpu")
     with task.blamed("data()"):
         targets = [part.targets for parts in load_batches(task, dataset, batch_size=_BATCH_SIZE) for part in parts]
+    mean_loss = partial(_compute_mean_loss, task, output, targets)
     aligned = align_labels(output, batch.targets)
     if aligned is not None:
-        return _fit_classes(task, output, aligned[0], targets)
+        has_one_label = isinstance(output, Tensor) and output.ndim == 2
+        should_minimise = task.has_own_loss and has_one_label and not keeps_shares
+        return _fit_classes(aligned[0], targets, mean_loss if should_minimise else None)
 
     tensors = list_tensors(output)
     if not all(tensor.is_floating_point() and tensor.shape[:1] == (count_rows(batch.targets),) for tensor in tensors):
         return None
-    mean_loss = partial(_compute_mean_loss, task, output, targets)
     start = min(_list_starts(output, targets), key=lambda values: mean_loss(values).item())
     values = _minimise(mean_loss, start)
     return None if values is None else lambda _, batch_targets: _repeat(values, output, batch_targets)
 
 
-def _fit_classes(task: Task, output: Any, scores: Tensor, targets: Sequence[Tensor]) -> Constant | None:
-    """Return a classifier's constant. `scores` are those of a batch's `output`, with the classes on axis 1.
-
-    The classes' shares are best under cross entropy. Another loss is minimised, if each row has one label.
-    """
+def _fit_classes(
+    scores: Tensor, targets: Sequence[Tensor], mean_loss: Callable[[Tensor], Tensor] | None
+) -> Constant | None:
+    """Return the constant that minimises `mean_loss`, or else each class's share. `scores` have classes on axis 1."""
     classes = scores.shape[1]
     labels = torch.cat([batch[batch != IGNORED].long() for batch in targets])
     if not len(labels) or labels.min() < 0 or labels.max() >= classes:
@@ -66,8 +72,8 @@ def _fit_classes(task: Task, output: Any, scores: Tensor, targets: Sequence[Tens
     are_probabilities = (scores >= 0).all() and torch.allclose(scores.sum(dim=1).float(), torch.ones(1), atol=1e-3)
     normalise = partial(torch.softmax if are_probabilities else torch.log_softmax, dim=0)
     logits = shares.clamp(min=_MIN_SHARE).log()
-    if task.has_own_loss and isinstance(output, Tensor) and output.ndim == 2:
-        best_logits = _minimise(lambda trial: _compute_mean_loss(task, output, targets, normalise(trial)), logits)
+    if mean_loss is not None:
+        best_logits = _minimise(lambda trial: mean_loss(normalise(trial)), logits)
         if best_logits is not None:
             logits = best_logits
     values = normalise(logits)

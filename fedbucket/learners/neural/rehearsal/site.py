@@ -121,10 +121,14 @@ class RehearsalSite(NeuralSite):
         if rows is None:
             return None
         module = self._kind.open_module()
-        constant = fit_constant(self._batch_task, module, rows)
+        constant = fit_constant(self._batch_task, module, rows, keeps_shares=True)
         if constant is None:
             return None
         scores = score_measures(self._batch_task, module, rows, constant)
+        if {"accuracy", "loss"} <= scores.metrics.keys():  # another constant may have a lower loss
+            best = fit_constant(self._batch_task, module, rows)
+            lowest_loss = compute_measures(total_batches(self._batch_task, module, rows, constant=best))["loss"]
+            scores = scores.model_copy(update={"metrics": scores.metrics | {"loss": lowest_loss}})
         if self._task.has_own_metrics:
             output, targets = predictions(self._task, module, rows, "cpu")
             with suppress(TaskError):  # a metric may be undefined for a constant
