@@ -15,6 +15,7 @@ from fedbucket.protocol.notices import FOLDED_IN_RESULTS, Notice, without_repeat
 from fedbucket.protocol.privacy.promise import TotalEpsilon, can_cost_both_totals, state_total_epsilon
 from fedbucket.protocol.privacy.statement import EXACT_SUMS
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.self_tuning import FIXED_CLIPPING_BIAS, MIN_TUNED_ROUNDS, should_self_tune
 
 _NO_DP = "This study has no differential privacy."
 
@@ -82,7 +83,19 @@ def _list_protection_notices(settings: FederationSettings, total: TotalEpsilon |
         notices.insert(0, Notice("no-privacy", _NO_DP, leak))
     if settings.secure_aggregation is not None and settings.secure_aggregation.colluding == 0:
         notices.append(NO_COLLUSION)
+    if settings.table is not None:  # a task's classes are unknown here, so its sites' preflight warns instead
+        notices += warn_of_fixed_clipping(settings, len(settings.table.classes))
     return notices
+
+
+def warn_of_fixed_clipping(settings: FederationSettings, classes: int | None) -> Iterator[Notice]:
+    """Yield a warning if a study does not tune itself, although that suits its model."""
+    if settings.uses_sums or not settings.protects_examples or settings.privacy.mechanism == "dp-sgd":
+        return
+    suits_tuning = should_self_tune(MIN_TUNED_ROUNDS, classes=classes)
+    if suits_tuning and not settings.is_self_tuning:
+        remedy = f"For self-tuning, give no clip norm, and at least {MIN_TUNED_ROUNDS} rounds; 100 are far better."
+        yield Notice("biased-method", "This study does not tune itself.", FIXED_CLIPPING_BIAS, remedy)
 
 
 def list_setting_notices(settings: FederationSettings) -> list[Notice]:

@@ -14,13 +14,8 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import SCRIPT_DUTIES
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
-from fedbucket.protocol.settings.self_tuning import (
-    FIXED_CLIPPING_BIAS,
-    MIN_TUNED_ROUNDS,
-    should_self_tune,
-)
 from fedbucket.protocol.weights import layout
-from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.reports.content.study_notices import list_study_notices, warn_of_fixed_clipping
 from fedbucket.studies.propose.trial_text import describe_privacy
 from fedbucket.wording import count, join_first_few
 
@@ -86,16 +81,6 @@ def list_script_notices(settings: FederationSettings, weights: Weights, classes:
         sentence = "Noise can make the variances of batch normalisation negative."
         notices.append(Notice("excess-noise", sentence, remedy="Use group normalisation."))
     return notices
-
-
-def warn_of_fixed_clipping(settings: FederationSettings, classes: int | None) -> Iterator[Notice]:
-    """Yield a warning if an option has turned self-tuning off, although it suits the model."""
-    if settings.uses_sums or not settings.protects_examples or settings.privacy.mechanism == "dp-sgd":
-        return
-    suits_tuning = should_self_tune(MIN_TUNED_ROUNDS, classes=classes)
-    if suits_tuning and not settings.is_self_tuning:
-        remedy = f"For self-tuning, give no clip norm, and at least {MIN_TUNED_ROUNDS} rounds; 100 are far better."
-        yield Notice("biased-method", "This study does not tune itself.", FIXED_CLIPPING_BIAS, remedy)
 
 
 def _list_normalisation_notices(weights: Weights) -> Iterator[Notice]:

@@ -10,6 +10,7 @@ import click
 from fedbucket.learners.proposals.defaults import LARGEST_EPSILON
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import Scope
+from fedbucket.protocol.file_names import is_system_file
 from fedbucket.protocol.settings.tables.models import VALIDATION_EPSILON
 from fedbucket.reports.runs.lookup import find_fitted_model
 from fedbucket.studies.create import DEFAULT_SITES, MAX_SITES, write_task_study
@@ -300,6 +301,7 @@ def _check_source_options(values: dict[str, Any], needs_tables: bool) -> None:
 
 
 def _choose_tables(files: list[Path | str], site_column: str | None, sites: int | None) -> SiteData:
+    files = [file for file in files if not is_system_file(Path(file).name)] or files  # a wildcard may match them
     if site_column is None and sites is None:
         return files
     if len(files) > 1:

@@ -5,12 +5,11 @@ from pathlib import Path
 
 from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.protocol.settings import FederationSettings, read_federation
-from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.reports.content.study_notices import list_study_notices, warn_of_fixed_clipping
 from fedbucket.studies.create.templates import DP_SGD, TaskTemplate
 from fedbucket.studies.create.trial import Trial
 from fedbucket.studies.create.trial_sites import DATA_FOLDER
 from fedbucket.studies.propose.preparation import PreparedStudy
-from fedbucket.studies.propose.script_study_text import warn_of_fixed_clipping
 from fedbucket.studies.propose.trial_text import describe_privacy, describe_quorum, list_fields, list_left_out
 from fedbucket.ui.cli.brief import (
     format_command,
@@ -41,7 +40,7 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
         yield from wrap(note)
     if prepared.precision:  # a sentence on the expected width of the confidence intervals
         yield from wrap(prepared.precision)
-    yield from format_notices([*prepared.notices, *warn_of_fixed_clipping(settings, len(proposal.table.classes))])
+    yield from format_notices(prepared.notices)
     has_schema_from_data = bool(proposal.table.learned)
     if has_schema_from_data and settings.uses_dp:
         yield from wrap(

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from fedbucket.protocol.settings import flatten_settings, read_federation
+from fedbucket.reports.content.study_notices import add_study_notices, list_study_notices
 from fedbucket.reports.runs.folder import read_folder
 from fedbucket.studies.create import new_federation
 from fedbucket.studies.create.task_privacy import protect_task
@@ -121,9 +122,17 @@ def test_a_plain_task_can_be_protected_afterwards():
 
 
 def test_a_repeated_from_keeps_every_table():
-    create("--from a.csv --from b.csv c.csv --target outcome")
+    Path("desktop.ini").write_text("[.ShellClassInfo]")
+    create("--from a.csv --from b.csv c.csv desktop.ini --target outcome")
     assert list(read_federation(Path("study/federation.toml")).roster) == ["a", "b", "c"]
 
 
 def test_the_summary_states_a_chosen_quorum():
     assert "3 must answer" in run_successfully("new", "study", "--epsilon", 4, "--sites", 4, "--quorum", 3)
+
+
+def test_reviews_and_results_repeat_that_a_table_model_is_not_tuned():
+    assert run_successfully("new", "study", *SOURCES["table"].split(), "--rounds", 2).count("does not tune") == 1
+    settings = read_federation(Path("study/federation.toml"))
+    for notices in (list_study_notices(settings), add_study_notices(settings, [])):
+        assert "biased-method" in [notice.code for notice in notices]
