@@ -188,6 +188,13 @@ def use_unicode_output() -> None:
             stream.reconfigure(encoding="utf-8", errors=stream.errors)
 
 
+def escape_unprintable_output() -> None:
+    """Let a user's script print results with ε and δ as escapes, if its output's encoding lacks them."""
+    stream = sys.stdout
+    if isinstance(stream, io.TextIOWrapper) and not stream.encoding.lower().startswith("utf"):
+        stream.reconfigure(errors="backslashreplace")
+
+
 @contextmanager
 def deferring_interrupts() -> Iterator[None]:
     """Defer Ctrl-C until the block ends; Windows drops it. A process that is started meanwhile never receives it."""

@@ -2,6 +2,8 @@
 
 import errno
 import os
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,7 +19,7 @@ from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lock import is_interrupted, lock_run
 from fedbucket.tables.blocks.scratch import Lease, scratch_root
 from fedbucket.ui.cli import main
-from tests.platforms.commands import run
+from tests.platforms.commands import run, write_table
 
 posix_only = pytest.mark.skipif(system.WINDOWS, reason="Windows keeps no ledger in a folder")
 
@@ -67,6 +69,14 @@ def test_secret_is_private_and_never_replaced():
 
 def test_output_in_a_code_page_becomes_utf_8():
     assert "ε" in run("--help", env=os.environ | {"PYTHONIOENCODING": "cp1252"})
+
+
+@pytest.mark.lengthy
+def test_a_script_prints_a_study_in_a_code_page():
+    write_table("all.csv")
+    script = "import fedbucket; print(fedbucket.new('all.csv', sites=3, target='died'))"
+    output = subprocess.check_output([sys.executable, "-c", script], env=os.environ | {"PYTHONIOENCODING": "cp1252"})
+    assert rb"\u03b5 = 4" in output
 
 
 @posix_only

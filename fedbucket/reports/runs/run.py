@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fedbucket.extras import wrap_user_errors
 from fedbucket.learners.results.rows import Rows
-from fedbucket.protocol import keys
+from fedbucket.protocol import keys, system
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.endings import AS_INTENDED, describe_run_end
 from fedbucket.protocol.errors import RunStopped, TaskError
@@ -53,6 +53,7 @@ class Run:
         *,
         reword: Callable[[str], str] = str,
     ) -> None:
+        system.escape_unprintable_output()
         self._reword = reword
         self.place = place
         self._federation = federation

@@ -149,7 +149,7 @@ def _try_task(
     if settings.uses_sums:
         return None
     if task_path is None:
-        return Preflight("not run", ["the task, or PyTorch, is not installed on this machine (only tasks/ is tried)"])
+        return Preflight("not run", ["a trial on this machine needs PyTorch, and an exact copy of the task in tasks/"])
     if verdict in {"unfit", "unreadable"}:
         return Preflight("not run", ["the trial needs readable data that fit the study"])
     return run_preflight(client, folder, settings, task_path, cache, is_table_judged=True)

@@ -125,7 +125,7 @@ def _make_data(template: TaskTemplate | None, sizes: Mapping[str, int]) -> Itera
 def fill(template: str, /, **values: str) -> str:
     """Return the text of a template file in this folder, with each `$name` replaced by its entry in `values`."""
     text = (resources(__package__) / template).read_text(encoding="utf-8")
-    return Template(text).substitute(values)
+    return Template(text).safe_substitute(values)  # a task may contain "$" itself
 
 
 def _make_default_tables(sizes: Mapping[str, int]) -> dict[str, str]:

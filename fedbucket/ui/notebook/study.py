@@ -16,6 +16,7 @@ from typing import Any, TextIO
 from fedbucket.extras import require_extra, wrap_user_errors
 from fedbucket.files import private_scratch
 from fedbucket.learners.proposals.request import ModelRequest
+from fedbucket.protocol import system
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.study_notices import list_launch_notices
@@ -83,6 +84,7 @@ class Study:
 
     def __init__(self, prepared: PreparedStudy, request: ModelRequest) -> None:
         assert prepared.trial is not None, "a study that is prepared from tables has a folder to write"
+        system.escape_unprintable_output()
         self._trial = prepared.trial  # the content of the study's folder, still in memory
         self._request = request
         self._precision = prepared.precision  # a sentence on the expected width of the confidence intervals
