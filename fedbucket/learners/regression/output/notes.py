@@ -35,7 +35,7 @@ SITE_LEVEL = (
     "it cannot be separated from site, so its precision depends on the number of sites. An interval or p value that "
     "counts rows would be far too confident"
 )
-ASSUMES_VARIATION = "An interval is too narrow unless its input varies within sites, and alike at all of them."
+ASSUMES_VARIATION = "Intervals assume that an input varies within sites, not between them."
 _PARTIAL_COUNT = Notice(
     "counting",
     "The rows were counted at the sites of the last round, and the outcomes are estimated for all sites.",
