@@ -152,7 +152,7 @@ _SECURE_AGGREGATION_MUTANTS = (
         "a round is charged after masking",
         (
             "fedbucket.client.update:update_file",
-            "account.charge(sha256(model))",
+            "account.charge(model_sha256 or sha256(model))",
             # With masks, compute the digest that the charge would have, without writing the charge to the ledger.
             f"{_DIGEST_OF_PLAN}(account._ledger._plan_charge("
             f"account._ledger.chain(), account._budget, {_SPENDING_FOR_MODEL}))"
@@ -356,7 +356,7 @@ MUTANTS = (
         "a round is charged after the upload",
         (
             "fedbucket.client.update:update_file",
-            "account.charge(sha256(model))",
+            "account.charge(model_sha256 or sha256(model))",
             # Compute the digest that the charge would have, without writing the charge to the ledger.
             f"{_DIGEST_OF_PLAN}"
             "(account._ledger._plan_charge(account._ledger.chain(), account._budget, account._spending))",
@@ -378,10 +378,11 @@ MUTANTS = (
     _mutant(
         "a client trains from the previous round's model",
         (
-            f"{_RELEASE}:_read_model",
-            "model = parent.read(key, limit=ANY_SIZE)",
-            "model = parent.read(str(keys.Model(federation, max(0, round_ - 1))), limit=ANY_SIZE)\n"
-            "    model_sha256 = None",  # skips the comparison with the ticket's digest
+            f"{_RELEASE}:_Training._read_model",
+            "content = self.parent.read(key, limit=ANY_SIZE)",
+            "key = str(keys.Model(self.settings.name, max(0, self.round - 1)))\n"
+            "    content = self.parent.read(key, limit=ANY_SIZE)\n"
+            "    expected_sha256 = None",  # skips the comparison with the ticket's digest
         ),
     ),
     _mutant(
