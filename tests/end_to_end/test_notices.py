@@ -167,13 +167,15 @@ def test_review_notices_appear_once_in_the_result(grove, code):
 def test_excessive_noise_is_flagged_at_every_stage(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start(privacy=PRIVACY | {"epsilon": 0.001}, rounds=1, table=TASK)
-    assert "warning on its terms" in flatten(run("studies", grove.bucket.url).stdout)
+    assert "two warnings on its terms" in flatten(run("studies", grove.bucket.url).stdout)
     for entry in grove.entries:
-        assert "Nothing will be learned" in flatten(grove.approve(entry.id).stdout)
+        reviewed = flatten(grove.approve(entry.id).stdout)
+        assert "does not tune itself" in reviewed
+        assert "Nothing will be learned" in reviewed
     grove.sweep("birch")
     grove.step(3)
-    assert "warning in the report" in flatten(run("studies", grove.bucket.url).stdout)
-    assert "warning in the report" in flatten(read_page(ConsoleUser(grove.bucket.url).overview().text))
+    assert "two warnings in the report" in flatten(run("studies", grove.bucket.url).stdout)
+    assert "two warnings in the report" in flatten(read_page(ConsoleUser(grove.bucket.url).overview().text))
     assert "almost only noise" in read_page(page.render(*read_bucket(grove.bucket, "grove.first")))
 
 
