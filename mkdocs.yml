@@ -108,11 +108,9 @@ nav:
       - docs/specification/vulnerabilities.md
       - docs/specification/table-models.md
       - docs/specification/statistical-methods.md
-      - docs/specification/reading-tables.md
-      - docs/specification/large-tables.md
       - docs/specification/benchmarks.md
       - docs/specification/cloud-checklist.md
-      - docs/specification/decisions/README.md
+      - docs/specification/decisions.md
       - docs/specification/comparison.md
   - Project:
       - CHANGELOG.md

@@ -24,7 +24,7 @@ from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.records import StoredUpdate
 from fedbucket.protocol.settings import FederationSettings
 
-# The mean takes integer weights (docs/specification/decisions/0003), so the inverse variances ("precisions") are scaled
+# The mean takes integer weights (docs/specification/decisions.md), so the inverse variances ("precisions") are scaled
 # to between 1 and this value.
 _MAX_WEIGHT = 2**20
 _MAX_HETEROGENEITY = 1e300  # Byzantine float64 norms may sum to infinity, which would make all weights 0

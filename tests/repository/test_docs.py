@@ -32,7 +32,7 @@ from fedbucket.client.ledger import chain
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.learners.sums.plans import warn_of_superseded
 from fedbucket.protocol import keys, records
-from fedbucket.protocol.documents import Document, sha256
+from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, ParentSettings
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.triggers import dispatch, logs
@@ -324,32 +324,9 @@ def literal_values(annotation: Any) -> list[str]:
     return [word for part in get_args(annotation) for word in literal_values(part)]
 
 
-@pytest.mark.parametrize("name", ["Settings", *RECORDS])
-def test_format_examples_round_trip(name: str) -> None:
-    kind = RECORDS.get(name, FederationSettings)
-    for _, content in blocks(section(FORMAT, name), "json"):
-        assert kind.from_bytes(content.encode(), "docs/specification/format.md").to_bytes() == content.encode()
-
-
-def test_format_examples_are_consistent() -> None:
-    def first_example(name: str) -> bytes:
-        _, content = blocks(section(FORMAT, name), "json")[0]
-        return content.encode()
-
-    settings = first_example("Settings")
-    ticket = first_example("Ticket")
-    finished = first_example("Finished")
-    receipt = first_example("Receipt")
-    cohort = first_example("Cohort")
-    summary = first_example("Summary")
-    pruned = first_example("Pruned")
-    digests = {json.loads(content)["settings_sha256"] for content in (ticket, finished)}
-    assert digests == {sha256(settings)}
-    assert json.loads(receipt)["update"] in json.loads(cohort)["members"]
-    assert json.loads(summary)["rejected"] == json.loads(cohort)["rejected"]
-    removed = {update["key"]: (update["size"], update["sha256"]) for update in json.loads(pruned)["removed"]}
-    members = {update["key"]: (update["size"], update["sha256"]) for update in json.loads(cohort)["members"]}
-    assert members.items() <= removed.items()
+def test_format_example_is_canonical() -> None:
+    ((_, content),) = blocks(FORMAT, "json")
+    assert records.Ticket.from_bytes(content.encode(), "the example").to_bytes() == content.encode()
 
 
 def test_format_lists_exactly_the_rejection_codes() -> None:
@@ -377,11 +354,29 @@ def test_format_lists_the_privacy_metadata() -> None:
 def test_format_program_reproduces_the_models(tmp_path: Path) -> None:
     settings = federation_settings(rounds=2)
     bucket = _run_rounds(tmp_path, settings)
-    (program,) = (content for _, content in blocks(FORMAT, "python") if "def next_model" in content)
-    (tmp_path / "check.py").write_text(program, encoding="utf-8")
-    command = [sys.executable, str(tmp_path / "check.py"), str(bucket.root), settings.name]
-    process = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
+    process = _recompute_models(bucket.root, settings.name)
     assert process.stdout.splitlines() == ["000001.safetensors good", "000002.safetensors good"], process.stderr
+
+
+def test_format_program_fails_on_a_changed_model(tmp_path: Path) -> None:
+    settings = federation_settings(rounds=1)
+    bucket = _run_rounds(tmp_path, settings)
+    model = bucket.root / str(keys.Model(settings.name, 1))
+    changed = model.read_bytes()[:-1] + b"\0"
+    model.unlink()
+    model.write_bytes(changed)
+    process = _recompute_models(bucket.root, settings.name)
+    assert process.returncode == 1
+    assert "000001.safetensors differs" in process.stderr
+
+
+def test_format_program_fails_without_models(tmp_path: Path) -> None:
+    assert _recompute_models(tmp_path, "misspelt").returncode == 1
+
+
+def _recompute_models(bucket: Path, study: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, str(ROOT / "examples" / "recompute_models.py"), str(bucket), study]
+    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
 
 
 def test_an_update_written_as_the_format_says_is_accepted(tmp_path: Path) -> None:
