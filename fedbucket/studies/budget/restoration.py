@@ -11,6 +11,7 @@ from fedbucket.client.consortium.uncharged import Uncharged, compare_ledger, des
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_member_lists
 from fedbucket.protocol.errors import AlreadyExists, LedgerError, StoreError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings
@@ -27,19 +28,42 @@ def find_uncharged(member: Member, must_reach: str | None = None) -> list[Unchar
     Args:
         must_reach: the consortium for which an unreachable bucket is an error. None means all, and "" means none.
     """
-    for membership in member.client.settings.consortium:
-        try:
-            if not membership.relayed:
-                compare_ledger(member.client, membership)
-        except (StoreError, OSError):
-            if must_reach in (None, membership.name):
-                raise
+    _compare_ledgers(member, must_reach)
     return list_uncharged(member.client)
 
 
+def _compare_ledgers(member: Member, must_reach: str | None) -> list[str]:
+    """Record the studies whose charges are missing, and return the error of each bucket that cannot be read."""
+    errors = []
+    for membership in member.client.settings.consortium:
+        try:
+            if not membership.relayed:
+                _require_consortium(member, membership.name)
+                compare_ledger(member.client, membership)
+        except (StoreError, OSError) as error:
+            if must_reach in (None, membership.name):
+                raise
+            errors.append(str(error))
+    return errors
+
+
+def _require_consortium(member: Member, consortium: str) -> None:
+    """Raise StoreError if the bucket lacks the consortium. A shared folder that is not mounted looks empty."""
+    parent = member.open_parent(consortium)
+    if not list_member_lists(parent, consortium):
+        raise StoreError(f"{parent.url} has no consortium {consortium!r}: mount it, or correct `parent` in client.toml")
+
+
 def describe_missing_charges(member: Member) -> str | None:
-    """Return a warning if charges are known to be missing. An unreachable bucket is no error here."""
-    return describe_uncharged(find_uncharged(member, must_reach=_NO_CONSORTIUM))
+    """Return a warning if charges are known to be missing, or if an unreachable bucket leaves that unknown."""
+    unreachable = _compare_ledgers(member, must_reach=_NO_CONSORTIUM)
+    missing_charges = describe_uncharged(list_uncharged(member.client))
+    if missing_charges or not unreachable:
+        return missing_charges
+    return (
+        "the privacy ledger could not be compared with the shared bucket. If it was restored from a backup, more may "
+        f"have been spent than is shown. Correct this, and try again: {'; '.join(unreachable)}"
+    )
 
 
 def ask_to_restore(studies: list[Uncharged]) -> str:

@@ -35,7 +35,7 @@ class MemberSurvey:
 
     Attributes:
         without_dp: the studies that have used its data without differential privacy.
-        missing_charges: a warning if charges are missing from its ledger.
+        missing_charges: a warning if charges are missing from its ledger, or if that could not be checked.
         unreachable: its approved studies in consortiums whose bucket cannot be read. It can still withdraw from them.
     """
 

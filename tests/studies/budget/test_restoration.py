@@ -19,7 +19,7 @@ from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.stores import exists
-from fedbucket.studies.budget.restoration import find_uncharged, restore_charges
+from fedbucket.studies.budget.restoration import describe_missing_charges, find_uncharged, restore_charges
 from fedbucket.ui.console.pages import ConsoleUser
 from fedbucket.ui.console.surveys import survey_member
 from tests.support.settings import PRIVATE
@@ -259,3 +259,21 @@ def test_lost_charges_are_reported_without_a_budget(tmp_path):
     assert "no study has used it" not in printed
     assert "grove.first" in read_json("privacy", "ledger", file)["warning"]
     assert "grove.first" in survey_member(ConsoleUser(str(file))).missing_charges
+
+
+def test_an_unreachable_bucket_does_not_vouch_for_a_restored_ledger():
+    consortium, settings, _ = lose_a_study()
+    outage = Crash(at=f"list {keys.member_uploads('grove', 'alder')}", error=Unavailable)
+    consortium.watch = lambda store: CrashingStore(store, outage)
+    assert "could not be compared" in describe_missing_charges(consortium.member("alder"))
+    consortium.watch = lambda store: store
+    assert settings.name in describe_missing_charges(consortium.member("alder"))
+    restore_all(consortium)
+    assert describe_missing_charges(consortium.member("alder")) is None
+
+
+def test_an_unmounted_folder_does_not_vouch_for_the_ledger(tmp_path):
+    grove = MemberFolders(tmp_path)
+    (tmp_path / "parent").rename(tmp_path / "unmounted")
+    assert "could not be compared" in read_json("privacy", "ledger", grove.file("alder"))["warning"]
+    assert run("privacy", "restore", grove.file("alder")).exit_code == 1

@@ -41,7 +41,7 @@ class _Overview:
 
     Attributes:
         budgets: each privacy ledger's balance and, in a consortium, how many more studies it can pay for.
-        missing_charges: a warning if a ledger is known to lack charges.
+        missing_charges: a warning if a ledger lacks charges, or could not be checked for that.
         without_dp: the studies that used the client's data without differential privacy.
     """
 
