@@ -25,7 +25,7 @@ from fedbucket.tables.detect.file_section import column_heading, toml_value
 from fedbucket.tables.detect.survey import Survey
 from fedbucket.tables.formats.raw import thousands_mark
 from fedbucket.tables.formats.sources import Source, declaration_of
-from fedbucket.wording import capitalize_first, count
+from fedbucket.wording import capitalize_first, count, percent
 
 FREQUENT = 20  # a value or a fault that occurs in at least this many rows is not rare
 # An unknown class with this many times the rows of an agreed class is probably a different spelling of that class.
@@ -83,6 +83,7 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
         notes += describe_negative_amounts(table, checked.columns[table.target].negative)
 
     losses = dict(list_value_losses(checked, table))
+    notes += _list_unlisted_levels(checked, table, losses)
     blocking_losses = losses
     if is_private:
         unfiltered = _check_without_criteria(detection.source, table, checked)
@@ -116,6 +117,22 @@ def _list_merged_codes(detection: Detection, table: Table) -> Iterator[str]:
         merged = describe_merged_code(column, undeclared, thousands_mark(declared, name, detection.survey.separator))
         if merged:
             yield f"{name!r} {merged}: if they differ, the study needs `exact_codes = true` for this column"
+
+
+def _list_unlisted_levels(checked: Checked, table: Table, losses: dict[str, str]) -> Iterator[str]:
+    """Yield a note for each category with frequent values that the schema lacks, as after a small pilot table."""
+    for name, strays in checked.strays.items():
+        # With an inclusion criterion on the column, rows with other values are left out on purpose.
+        if not isinstance(table.columns[name], Category) or name in losses or name in table.include:
+            continue
+        frequent = {text: rows for text, rows in strays.items() if rows >= FREQUENT}
+        if frequent:
+            share = percent(checked.columns[name].outside / checked.rows)
+            yield (
+                f"in {share} of the rows, {name!r} has a value that the schema lacks, such as "
+                f"{_quote_strays(frequent)}: ask the coordinator to add it, or declare `levels` in "
+                f"{column_heading(name)}"
+            )
 
 
 def _check_without_criteria(source: Source, table: Table, checked: Checked) -> Checked:
