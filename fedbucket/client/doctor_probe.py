@@ -99,8 +99,8 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
     check = f"membership of {membership.name}"
     name = membership.name
     todo = (
-        "if this site was admitted before, correct `state` or restore it; otherwise send the card from "
-        "`fedbucket join` to the coordinator for `fedbucket admit`"
+        "if this site was admitted and has not been removed, correct `state` or restore it; otherwise send the card "
+        "from `fedbucket join` to the coordinator for `fedbucket admit`"
     )
     try:
         own_key = verifying_key(read_signing_key(client.state, name))

@@ -28,6 +28,10 @@ def test_only_the_first_confirmed_apply_prepares_the_project(cloud):
     assert services in printed
 
 
+def test_a_root_for_review_warns_of_its_local_state(cloud):
+    assert "state is only in cloud/" in cloud.run("parent", INVITE)
+
+
 def test_a_pipeline_without_permission_to_enable_services_still_applies(cloud, monkeypatch):
     monkeypatch.setenv("FAILS", "services enable")
     assert "could not be prepared" in cloud.run("parent", APPLY)

@@ -32,6 +32,9 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
     # A consortium's studies have no [[agreement]] in client.toml.
     if client.consortium and federation not in names:
         return _find_consortium_study(path, client, federation)
+    if federation is None and not names:
+        problem = "has no consortium and no [[agreement]]. To check against an invitation, rerun `fedbucket join`"
+        raise SettingsError(str(path), [problem])
     if federation is None and len(names) != 1:
         problem = f"agreement: expected exactly one agreement, or --study with one of {', '.join(names)}"
         raise SettingsError(str(path), [problem])

@@ -65,7 +65,8 @@ def require_matching_table(draft: Draft, fitness: Fitness) -> None:
         draft.write()
     remedy = f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
     # A problem may cite the section [file] of client.toml. For a named table, that section is [tables.NAME.file].
-    lines = [place_headings(line, draft.table) for line in (*problems, remedy)]
+    lines = [place_headings(line, draft.table) for line in problems]
+    lines[-1] += f"\n  {remedy}"  # the error counts its entries, and the remedy is no further mistake
     raise SettingsError(draft.table_settings.data, lines)
 
 

@@ -158,7 +158,7 @@ class CloudOptions:
             raise click.UsageError("--create-backend and --upload change your cloud account: add --apply")
         if self.create_backend and not root.has_backend():
             self._create_backend(root, record)
-        if existing is None and self.applies and not root.has_backend():
+        if existing is None and not root.has_backend():
             echo_notice(_NO_BACKEND)
         self.recover(root, record)
         return root.read_record(side) or record

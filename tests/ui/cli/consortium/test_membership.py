@@ -128,7 +128,10 @@ def test_data_that_do_not_fit_get_no_card_until_they_are_declared(parties):
     table = parties.root / "lyon/rows.csv"
     write_table(table, seed=0)
     table.write_text(table.read_text().replace("days", "jours"))
-    assert "'days' is missing" in parties.join("lyon", status=1)
+    refusal = parties.join("lyon", status=1)
+    assert "'days' is missing" in refusal
+    assert "1 mistake" in refusal
+    assert "rerun `fedbucket join`" in parties.run("lyon", "check client.toml", status=1)
     assert sorted(path.name for path in table.parent.iterdir()) == ["client.toml", "rows.csv"]
     with (table.parent / "client.toml").open("a") as settings:
         settings.write('\n[file.columns.days]\nname = "jours"\n')
