@@ -253,8 +253,8 @@ def load(path: str | Path, task: "Source | None" = None) -> Any:
 
     Args:
         path: a model file, such as runs/demo/model.safetensors.
-        task: the task's Python file, or its functions as `run` takes them. For the built-in task "table", pass the
-            run's summary.json, federation.toml or federation.json.
+        task: the task's Python file, or its functions, such as `{"model": Net}`. For the built-in task "table", pass
+            the run's summary.json, federation.toml or federation.json.
 
     Returns:
         Without `task`, or for a model that is fitted from sums, a `TableModel`, which predicts from data frames.

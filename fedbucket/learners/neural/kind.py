@@ -79,6 +79,8 @@ class NeuralKind(TaskKind):
         from fedbucket.learners.neural.generators import keep_generators
         from fedbucket.learners.neural.weights import load_into
 
+        if not isinstance(task, Path):
+            task = {"data": lambda *_: None, **task}  # loading needs only the function "model"
         with keep_generators():
             module = _open_task(task, table, version="").model(seed=0)  # only training checkpoints need a version
         load_into(module, weights)

@@ -42,6 +42,7 @@ from fedbucket.reports.content.site_comparison import (
 )
 from fedbucket.wording import Difference, count, label, metric, series
 
+_COMMON_TEST_SET = "There, each local model is scored on the whole test set."
 _NEAR_CONSTANT = Notice(
     "no-better-than-constant",
     "The model is not clearly better than the constant baseline, so it has learned little or nothing.",
@@ -68,7 +69,7 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
         exhibits, details = _arrange_for_own_rows(run, leading, site_tables[0])
         context = [*_describe_ties(run, leading), *_describe_significant_gains(run, leading)]
         if run.results:
-            context.append(str(answer))  # the result on the test set comes second
+            context.append(f"{answer} {_COMMON_TEST_SET}")  # the result on the test set comes second
         answer = _answer_for_own_rows(run, leading)
     else:
         exhibits = [*plot_rounds(run), *list_test_tables(run), *leading_site_table]

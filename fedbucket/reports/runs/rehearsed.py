@@ -23,7 +23,7 @@ class RehearsedRun(Run):
     """
 
     def __init__(self, folder: Path, build_model: Callable[[], Any], *, is_kept: bool) -> None:
-        super().__init__(str(folder), tasks={"model": build_model, "data": lambda *_: None})
+        super().__init__(str(folder), tasks={"model": build_model})
         self._final_model = RunFolder(folder).model.read_bytes()
         self._is_kept = is_kept
 
@@ -34,7 +34,9 @@ class RehearsedRun(Run):
         for table in tables:
             lines += describe_table(table)
         has_only_test_table = len(tables) == 1  # the answer would then repeat it
-        sentences = self._recorded.result.context if has_only_test_table else [self.result.answer or self.ending]
+        sentences = list(self._recorded.result.context)
+        if not has_only_test_table:
+            sentences.insert(0, self.result.answer or self.ending)
         notes = [notice.line for notice in self.result.notices if notice.severity == "note"]
         lines.append("")
         for text in (*sentences, *notes, f"Privacy: {self.result.privacy}"):

@@ -137,7 +137,7 @@ class Run:
 
     @cached_property
     def receipts(self) -> Rows[Receipt]:
-        """The parent's decision on every client's answer, by round; raises SettingsError for a simulated run.
+        """The parent's decision on every client's answer, by round; raises SettingsError after `run(simulate=True)`.
 
         Example:
             print(run.receipts.frame())
@@ -153,7 +153,7 @@ class Run:
 
         Raises:
             NotFound: there is no such model.
-            SettingsError: the run was simulated, and keeps only its last model.
+            SettingsError: the run kept only its last model, as `run(simulate=True)` does.
 
         Example:
             initial, final = run.weights(0), run.weights()
@@ -165,7 +165,8 @@ class Run:
         """Return the newest model: a `TableModel` if it is fitted from sums, otherwise the task's own model.
 
         Args:
-            task: as in `fedbucket.load`. It is not needed for a local run, or for a table model in a bucket.
+            task: as in `fedbucket.load`. It is not needed for a table model, a task's local run, or the result of
+                `simulate`.
 
         Raises:
             FedbucketError: the task is unknown or fails, or its model does not match the weights.
@@ -186,7 +187,8 @@ class Run:
         """Return the path of the run's task or, for a table model in a bucket, its schema."""
         summary = self._recorded.fields
         if summary.settings.get("trainer"):  # this setting is either absent or "external"
-            raise TaskError(f"{self.place} was trained by the sites' own code: load weights() into your model")
+            remedy = 'pass {"model": build_model}, or load weights() into your model'
+            raise TaskError(f"{self.place} was trained by the sites' own code: {remedy}")
         table = summary.settings.get("table")
         if table and "task" not in summary.model_fields_set:  # a summary from a bucket has no field `task`
             return validate(Table, table, self.place)

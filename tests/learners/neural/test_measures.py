@@ -11,6 +11,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.neural.rehearsal.held_out import measure_held_out
 from fedbucket.learners.neural.rehearsal.rivals import train_rival
 from fedbucket.learners.neural.task import task_of
+from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.weights import layout
 
 RANDOM = np.random.default_rng(0)
@@ -33,7 +34,8 @@ class Echo(nn.Module):
 
 
 def measure(outputs, targets, loss):
-    task = task_of({"model": Echo, "data": print, "loss": loss}, version="")
+    own_loss = {} if loss is None else {"loss": loss}
+    task = task_of({"model": Echo, "data": print} | own_loss, version="")
     weights = layout.dump({"unused": np.zeros(1, np.float32)}, {})
     measures, notices = measure_held_out(task, weights, TensorDataset(outputs, targets), "cpu")
     return measures, [notice.code for notice in notices]
@@ -132,3 +134,17 @@ def test_a_rival_does_not_learn_noise():
 def test_a_rival_reports_its_time_limit():
     _, ran_out_of_time = fit_rival(lambda: nn.Linear(1, 1), RISKS, RISKS, clock=iter(range(0, 10**6, 100)).__next__)
     assert ran_out_of_time
+
+
+@pytest.mark.parametrize(
+    ("shape", "targets"),
+    [((4, 1), torch.ones(4, 1)), ((4,), torch.ones(4)), ((4, 3), torch.ones(4, 3)), ((4, 1), torch.zeros(4).long())],
+)
+def test_a_forgotten_loss_is_refused(shape, targets):
+    with pytest.raises(TaskError, match="loss: is missing"):
+        measure(torch.zeros(shape), targets, loss=None)
+
+
+def test_a_classifier_needs_no_loss():
+    measures, _ = measure(torch.zeros(3, 3), torch.arange(3), loss=None)
+    assert measures["loss"] == pytest.approx(np.log(3))

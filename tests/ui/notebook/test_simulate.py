@@ -204,3 +204,22 @@ def test_an_example_may_be_a_patient_with_many_rows():
 def test_bad_arguments_get_advice(options, advice):
     with pytest.raises(fedbucket.FedbucketError, match=advice):
         simulate(**options)
+
+
+@pytest.mark.lengthy
+def test_errors_that_cancel_between_sites_are_reported(capsys):
+    rates = {"north": 0.1, "south": 0.5, "west": 0.9}
+    sites = {site: (TEST[0], (torch.arange(300)[:, None] < 300 * rate).float()) for site, rate in rates.items()}
+    run = simulate(data=sites, test=sites, rounds=30, baselines=True, quiet=False)
+    assert run.summary["metrics"]["federated"]["predicted_over_observed"] == pytest.approx(1, abs=0.2)
+    north, west = [notice.sentence for notice in run.result.notices if "events where" in notice.sentence]
+    assert "north" in north
+    assert "30 occurred" in north
+    assert "west" in west
+    assert "significantly" in capsys.readouterr().err
+
+
+def test_a_saved_model_loads_with_its_module_alone():
+    run = simulate()
+    loaded = fedbucket.load(run.export("model.safetensors"), {"model": lambda: nn.Linear(2, 1)})
+    assert loaded.weight.tolist() == run.weights()["weight"].tolist()

@@ -2,8 +2,11 @@
 
 from typing import Any
 
-from torch.utils.data import Dataset
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import Dataset, Subset
 
+from fedbucket.learners.neural.assessment.evaluation import run_batches
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.rehearsal.constant import fit_constant
 from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_example
@@ -11,6 +14,7 @@ from fedbucket.learners.neural.rehearsal.measures import compute_measures, total
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS
+from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 
@@ -21,6 +25,28 @@ def measure_held_out(task: Task, model: bytes, held_out: Dataset[Any], device: s
         task = with_loss_per_example(task, held_out)
         module = task.model(seed=0)  # a new module, which cannot carry these examples into training
         load_into(module, model)
+        _require_suitable_loss(task, module, held_out, device)
+    return measure_module(task, module, held_out, device)
+
+
+def _require_suitable_loss(task: Task, module: Module, held_out: Dataset[Any], device: str) -> None:
+    """Raise TaskError if the default loss would give a meaningless number. Only shapes and dtypes decide."""
+    if task.has_own_loss:
+        return
+    ((batch, output),) = run_batches(task, module, Subset(held_out, [0]), device)
+    if not isinstance(output, Tensor) or not isinstance(batch.targets, Tensor):
+        return
+    has_one_output = output.ndim < 2 or output.shape[1] == 1
+    if has_one_output or batch.targets.is_floating_point():
+        raise TaskError(
+            "loss: is missing. The default, cross entropy, measures only a model with one output per class and integer "
+            "targets. Pass the loss that the model is trained with"
+        )
+
+
+def measure_module(task: Task, module: Module, held_out: Dataset[Any], device: str) -> tuple[Metrics, list[Notice]]:
+    """Return a module's measures and warnings. The task must come from `with_loss_per_example`."""
+    with keep_generators():
         totals = total_batches(task, module, held_out, device)
         constant = fit_constant(task, module, held_out, device)
         constant_measures = (

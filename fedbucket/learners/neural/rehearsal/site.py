@@ -19,6 +19,7 @@ from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.kind import NeuralKind
 from fedbucket.learners.neural.rehearsal.constant import fit_constant
 from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_example
+from fedbucket.learners.neural.rehearsal.held_out import measure_module
 from fedbucket.learners.neural.rehearsal.measures import (
     compute_measures,
     score_measures,
@@ -91,9 +92,14 @@ class RehearsalSite(NeuralSite):
         return result
 
     def list_run_notices(self, model: Module, test: str | None) -> list[Notice]:
-        if test is None:
-            return self._notices
-        return [*self._notices, *warn_of_event_count(total_batches(self._batch_task, model, self._test_set(test)))]
+        notices = list(self._notices)
+        if test is not None:
+            notices += warn_of_event_count(total_batches(self._batch_task, model, self._test_set(test)))
+        own_rows = self._evaluation_rows(test=None)
+        if own_rows is not None:  # opposite errors at the sites can cancel in the common test set
+            _, own_notices = measure_module(self._batch_task, model, own_rows, "cpu")
+            notices += [replace(notice, sentence=f"At {self.id}: {notice.sentence}") for notice in own_notices]
+        return notices
 
     def check_test_set(self, test: str) -> None:
         totals = total_batches(self._batch_task, self._kind.open_module(), self._test_set(test))
