@@ -62,7 +62,7 @@ def judge_tuned_fit(record: TuningRecord | None, settings: FederationSettings) -
             "miscalibrated",
             "Clipping has probably biased the model: rare events and large values may be predicted far too low.",
             "The clip norm stayed too small for the largest gradients.",
-            f"{_CALIBRATION} A new study needs more rounds, more examples or a larger ε.",
+            f"{_CALIBRATION} If they differ, a new study needs more rounds, more examples or a larger ε.",
         )
     elif record.recent_mass < _CLEAR_MASS * record.recent_noise:
         yield Notice(
