@@ -113,7 +113,7 @@ def test_the_short_help_names_real_options_and_the_long_one_all():
 
 def test_a_plain_task_can_be_protected_afterwards():
     def read_texts(folder, **options):
-        files = new_federation(folder, sites=2, **options)
+        files = new_federation(folder, sites={"hospital-a": 200, "hospital-b": 150}, **options)
         return {file.relative_to(folder).as_posix(): file.read_text(encoding="utf-8") for file in files}
 
     protected = protect_task(read_texts(Path("plain/study")), 4.0, PRIVATE_WITHOUT_TEMPLATE, public_keys={})
