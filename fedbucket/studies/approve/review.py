@@ -106,7 +106,7 @@ class Review:
             return None
         if self.origin is None:
             return "The source of the initial weights is not stated."
-        return f"Starts from {self.origin.in_words}, says the coordinator."
+        return f"According to the coordinator, training starts from {self.origin.in_words}."
 
     @property
     def needs_fingerprint(self) -> bool:

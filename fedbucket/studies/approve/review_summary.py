@@ -199,7 +199,7 @@ def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None
         return SummaryLine(
             "Unlimited privacy loss.", " No budget covers this study, so the ledger's ε no longer holds.", tone="exact"
         )
-    return SummaryLine(describe_total_epsilon(total, guarantee), ".")
+    return SummaryLine(describe_total_epsilon(total, guarantee, has_rows=settings.table is not None), ".")
 
 
 def _describe_table(review: Review) -> SummaryLine:

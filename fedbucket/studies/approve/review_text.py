@@ -96,7 +96,8 @@ def describe_budget(review: Review) -> Iterator[str]:
     if review.has_finished:
         return
     if review.total is not None:
-        yield f"The study alone is charged {describe_total_epsilon(review.total, guarantee)}."
+        charge = describe_total_epsilon(review.total, guarantee, has_rows=review.settings.table is not None)
+        yield f"The study alone is charged {charge}."
     yield (
         f"Before this study: ε = {payment.cost.committed:.4g}, with other studies' reservations. After it: "
         f"ε = {payment.cost.after:.4g} of {payment.budget.epsilon:g} ({payment.budget.in_words})."

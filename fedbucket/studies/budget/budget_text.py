@@ -20,22 +20,27 @@ def format_left(committed_share: float) -> str:
     return format_percent(max(0.0, 1 - committed_share))
 
 
-def format_epsilon(epsilon: float | str, terms: Budget | Guarantee) -> str:
+def format_epsilon(epsilon: float | str, terms: Budget | Guarantee, *, has_rows: bool = True) -> str:
     """Return an ε with its unit and δ.
 
-    The unit is always "row", "person" or "site". `table.noun` is not used, because the coordinator chooses it freely.
+    The unit is "row", "person" or "site". `table.noun` is not used, because the coordinator chooses it freely.
+
+    Args:
+        has_rows: False for a task or a script, whose unit is an "example", which may consist of several rows.
 
     Example:
         format_epsilon(2.0, guarantee) == "ε = 2 per person, δ = 1e-5"
     """
     value = epsilon if isinstance(epsilon, str) else format_compact(epsilon)
     adjacency = " (replace-one)" if terms.adjacency == "replace-one" else ""
-    return f"ε = {value} per {_UNITS[terms.unit]}{adjacency}, δ = {format_compact(terms.delta)}"
+    unit = "example" if terms.unit == "example" and not has_rows else _UNITS[terms.unit]
+    return f"ε = {value} per {unit}{adjacency}, δ = {format_compact(terms.delta)}"
 
 
-def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee) -> str:
+def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee, *, has_rows: bool = True) -> str:
     """Return a study's cost with its unit and δ, and with the larger ε that holds if secure aggregation fails."""
-    text = format_epsilon(round_epsilon(total.epsilon), guarantee.model_copy(update={"delta": total.delta}))
+    terms = guarantee.model_copy(update={"delta": total.delta})
+    text = format_epsilon(round_epsilon(total.epsilon), terms, has_rows=has_rows)
     if total.if_masks_fail is None:
         return text
     return f"{text} (ε = {format_spent(total.if_masks_fail)} if secure aggregation fails)"

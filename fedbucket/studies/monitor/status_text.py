@@ -42,7 +42,7 @@ def describe_blockers(status: inspection.Status) -> Iterator[str]:
     if seconds_due is None:  # the coordinator has no step to take
         return
     if seconds_due < OVERDUE:
-        yield "The coordinator takes the next step."
+        yield "The coordinator has a step to take, in its functions or `fedbucket parent run`."
     else:
         yield (
             f"The coordinator is overdue: its next step has been due for {format_wait(seconds_due)}. Check that "

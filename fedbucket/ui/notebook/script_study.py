@@ -115,7 +115,9 @@ def _print_summary(folder: Path, settings: FederationSettings, notices: Sequence
     lines += [notice.line for notice in notices]
     file = str(folder / "federation.toml")
     lines += format_command("next, on this machine: ", ["fedbucket", "emulate", file])
-    lines += format_command("or in a consortium:    ", ["fedbucket", "start", file, "--purpose", "TEXT"])
+    lines += format_command(
+        "or in a consortium:    ", ["fedbucket", "start", file, "--parent", "URL", "--purpose", "TEXT"]
+    )
     for line in lines:
         print(escape_invisible(line), file=sys.stderr)
 

@@ -231,7 +231,9 @@ def test_consortium_reviews_and_finishes_a_sampled_study(tmp_path):
     assert required_version(settings) == "0.5.0"
     assert "prepares one example from others" in str(privacy_statement(settings))
     for client in clients:
-        assert "prepares each example by itself" in text(members.approve(client))
+        review = text(members.approve(client))
+        assert "prepares each example by itself" in review
+        assert "per row" not in review  # an example can have several rows
     members.step(2)
     connections = [fedbucket.connect(members.file(client)) for client in clients]
     for _ in range(2):
