@@ -1,6 +1,6 @@
 """Recompute a study's models from its bucket with NumPy alone, as docs/specification/format.md specifies the mean.
 
-    python examples/recompute_models.py runs/NAME/parent NAME
+    python examples/recompute_models.py runs/NAME/buckets/parent NAME
 
 The study must be unpruned and outside a consortium. It must use `fedavg` with `weights = "examples"`, without sampling
 of sites, secure aggregation or frozen weights. `fedbucket verify` checks any study.
