@@ -27,7 +27,7 @@ from fedbucket.reports.content.site_comparison import (
     has_boosting,
     list_site_metrics,
 )
-from fedbucket.wording import SPACE, capitalize_first, count, format_gain, label, metric, model_label
+from fedbucket.wording import SPACE, capitalize_first, count, format_gain, label, metric, model_label, series
 
 # The models that each table shows, in order.
 _SITE_MODELS = ("constant", "alone", "federated", "personalized", "pooled")
@@ -151,7 +151,10 @@ def tabulate_rivals(run: RunFacts) -> Iterator[Table]:
     caveat = " (exact figures, not covered by ε)" if run.private else ""
     yield Table("rivals", f"On {describe_test_set(run)}{caveat}", ("", *map(label, run.results)), tuple(rows))
     if has_own_rows:
-        yield replace(tabulate_sites(run, list_site_metrics(run)[0]), notes=())
+        leading = list_site_metrics(run)[0]
+        unscored = [client.client for client in run.by_client if leading not in client.results]
+        notes = (f"The {label(leading)} is undefined on the test rows of {series(unscored)}.",) if unscored else ()
+        yield replace(tabulate_sites(run, leading), notes=notes)
 
 
 def tabulate_sites(run: RunFacts, name: str) -> Table:

@@ -148,3 +148,18 @@ def test_a_forgotten_loss_is_refused(shape, targets):
 def test_a_classifier_needs_no_loss():
     measures, _ = measure(torch.zeros(3, 3), torch.arange(3), loss=None)
     assert measures["loss"] == pytest.approx(np.log(3))
+
+
+@pytest.mark.parametrize(
+    ("risk", "events", "is_off"), [(0.8, 950, True), (0.2, 50, True), (0.38, 460, True), (0.5, 530, False)]
+)
+def test_calibration_is_judged_for_common_outcomes_too(risk, events, is_off):
+    targets = (torch.arange(1000)[:, None] < events).float()
+    _, codes = measure(torch.full((1000, 1), risk).logit(), targets, nn.BCEWithLogitsLoss())
+    assert ("miscalibrated" in codes) == is_off
+
+
+@pytest.mark.parametrize(("rows", "code"), [(2, "data-remark"), (30, "no-better-than-constant")])
+def test_few_examples_do_not_condemn_a_model(rows, code):
+    _, codes = measure(torch.zeros(rows, 1), torch.linspace(2, 3, rows)[:, None], nn.MSELoss())
+    assert codes == [code]

@@ -223,3 +223,9 @@ def test_a_saved_model_loads_with_its_module_alone():
     run = simulate()
     loaded = fedbucket.load(run.export("model.safetensors"), {"model": lambda: nn.Linear(2, 1)})
     assert loaded.weight.tolist() == run.weights()["weight"].tolist()
+
+
+@pytest.mark.lengthy
+def test_a_site_without_an_auc_is_named(capsys):
+    simulate(test={"north": TEST, "south": TEST, "west": (TEST[0][:5], torch.zeros(5, 1))}, baselines=True, quiet=False)
+    assert "undefined on the test rows of west" in capsys.readouterr().err

@@ -1,6 +1,7 @@
 """Measure a global model on the examples that a site's script holds out."""
 
-from typing import Any
+from collections.abc import Sized
+from typing import Any, cast
 
 from torch import Tensor
 from torch.nn import Module
@@ -17,6 +18,13 @@ from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
+
+_MIN_EXAMPLES = 30
+_TOO_FEW = Notice(
+    "data-remark",
+    f"The model does not beat a constant, but fewer than {_MIN_EXAMPLES} held-out examples are too few to judge that.",
+    "The constant is fitted to those examples.",
+)
 
 
 def measure_held_out(task: Task, model: bytes, held_out: Dataset[Any], device: str) -> tuple[Metrics, list[Notice]]:
@@ -60,5 +68,6 @@ def measure_module(task: Task, module: Module, held_out: Dataset[Any], device: s
     if "loss" not in measures:
         notices.append(Notice("withheld", "The loss is not finite.", remedy="Look for NaN in the held-out examples."))
     elif CONSTANT_LOSS in measures and measures["loss"] >= measures[CONSTANT_LOSS]:
-        notices.append(Notice("no-better-than-constant", NO_LOWER_LOSS))
+        is_too_small = len(cast(Sized, held_out)) < _MIN_EXAMPLES
+        notices.append(_TOO_FEW if is_too_small else Notice("no-better-than-constant", NO_LOWER_LOSS))
     return measures, notices

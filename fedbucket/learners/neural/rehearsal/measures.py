@@ -31,7 +31,7 @@ from fedbucket.protocol.records import Metrics
 Constant = Callable[[Any, Any], Any]
 """(output, targets) → an output of the same form that predicts the same for every row."""
 
-_CALIBRATED_RATIOS = (0.8, 1.25)
+_CALIBRATED_ODDS_RATIO = 1.25  # odds treat both outcomes alike; for a rare event, this is a ratio of counts
 _MIN_EVENTS = 10  # with fewer rows of either outcome, the interval of an AUC covers too rarely
 _CLEAR_DIFFERENCE = 3  # standard deviations of a count of events
 
@@ -169,10 +169,14 @@ def warn_of_event_count(totals: Sequence[BatchTotals]) -> list[Notice]:
     """Return a warning if a risk model predicts clearly too many or too few events."""
     predicted = sum(batch.predicted for batch in totals)
     observed = sum(int(batch.events.sum()) for batch in totals if batch.events is not None)
-    low, high = _CALIBRATED_RATIOS
-    if not math.isfinite(predicted) or low * observed <= predicted <= high * observed:
+    rows = sum(len(batch.events) for batch in totals if batch.events is not None)
+    if not rows or not math.isfinite(predicted):
         return []
-    if abs(predicted - observed) <= _CLEAR_DIFFERENCE * math.sqrt(max(predicted, observed, 1)):
+    fewer, more = sorted((predicted, observed))
+    if more * (rows - fewer) <= _CALIBRATED_ODDS_RATIO * fewer * (rows - more):
+        return []
+    variance = max(events * (1 - events / rows) for events in (fewer, more))  # binomial
+    if more - fewer <= _CLEAR_DIFFERENCE * math.sqrt(max(variance, 1)):
         return []
     sentence = f"The model predicts {predicted:,.0f} events where {observed:,} occurred."
     return [Notice("miscalibrated", sentence, remedy="Recalibrate it before you use its outputs as risks.")]
