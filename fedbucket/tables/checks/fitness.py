@@ -128,10 +128,11 @@ def _list_unlisted_levels(checked: Checked, table: Table, losses: dict[str, str]
         frequent = {text: rows for text, rows in strays.items() if rows >= FREQUENT}
         if frequent:
             share = percent(checked.columns[name].outside / checked.rows)
+            effect = ", so those rows are left out" if name == table.outcome else ""
             yield (
                 f"in {share} of the rows, {name!r} has a value that the schema lacks, such as "
-                f"{_quote_strays(frequent)}: ask the coordinator to add it, or declare `levels` in "
-                f"{column_heading(name)}"
+                f"{_quote_strays(frequent)}{effect}: ask the coordinator to add it. If it is only another spelling of "
+                f"an agreed level, map it with `levels` in {column_heading(name)}"
             )
 
 

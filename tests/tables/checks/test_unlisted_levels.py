@@ -31,3 +31,8 @@ def test_a_rare_level_is_not_suggested_for_the_public_schema(tmp_path):
 
 def test_an_excluded_level_is_not_named(tmp_path):
     assert assess(*write_site(tmp_path, doctors=20, include={"degree": {"one_of": ["none"]}})).notes == []
+
+
+def test_an_unlisted_class_loses_its_rows(tmp_path):
+    (note,) = assess(*write_site(tmp_path, doctors=20, task="classification", target="degree")).notes
+    assert "left out" in note
