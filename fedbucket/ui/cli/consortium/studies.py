@@ -111,7 +111,7 @@ def _describe(overview: _Overview, source: str) -> Iterator[str]:
     if overview.studies:
         yield from _format_table(overview.studies)
     else:
-        yield f"{source} has no studies"
+        yield f"no studies were found for {source}"
     for balance, further_studies in overview.budgets:
         yield "\n  ".join(_describe_budget(balance, further_studies))
     without_dp_note = describe_without_dp(overview.without_dp or [])
