@@ -56,7 +56,7 @@ def encode_values(values: NDArray[np.float64], dtype: str) -> bytes:
         return values.astype(DTYPES[dtype]).tobytes()
     bits = values.astype("<f4").view("<u4")
     last_kept_bit = (bits >> 16) & 1
-    rounded = (bits + 0x7FFF + last_kept_bit) >> 16
+    rounded: NDArray[np.uint32] = (bits + 0x7FFF + last_kept_bit) >> 16
     return rounded.astype("<u2").tobytes()
 
 
