@@ -59,9 +59,7 @@ _TEMPLATE_TEST_SET = Notice(
     "local.toml still describes the template's made-up rows.",
     remedy="With your own data, replace or remove its `test` and `split`.",
 )
-_UNTUNED_BASELINES = Notice(
-    "task-remark", "The local-only and pooled models are not tuned, and may overfit. Yours may do better."
-)
+_UNTUNED_BASELINES = Notice("task-remark", "The baseline models are not tuned, and may overfit. Yours may do better.")
 
 Announce = Callable[[RunFolder, dict[str, Any]], None]
 """Called with a finished run and its summary, before the report is rendered."""

@@ -27,7 +27,7 @@ def describe_duration(settings: FederationSettings, liveness: Liveness | None = 
         return f"{count(steps, 'step')}, each waiting for the next scheduled run at {join_first_few(with_cron)}"
 
     pause = max(site.poll_seconds or LONGEST_PAUSE for site in sites.values())
-    duration = f"about {_format_seconds(steps * pause)} plus computing time"
+    duration = f"up to about {_format_seconds(steps * pause)} plus computing time"
     unknown = [entry.id for entry in settings.client if entry.inbox is None and sites[entry.id].trigger is None]
     if unknown and parent.startswith(("gs://", "az://")):
         slowest = _format_seconds(steps * TIMER_INTERVAL)

@@ -125,7 +125,7 @@ def _format_bill(costs: Sequence[Item], payers: Mapping[str, str], date: str, le
         period = cost.of  # a round, or an idle month
         groups.setdefault((period, cost.payer), []).append(cost)
 
-    yield f"US dollars, by prices of {date}"
+    yield f"US dollars, by prices of {date}, if the parties run in Google Cloud or Azure"
     for (period, payer), group in groups.items():
         total = sum(cost.dollars for cost in group)
         yield f"{period}, {payers[payer]}: {total:.4f}"
