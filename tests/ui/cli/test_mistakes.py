@@ -8,6 +8,7 @@ line "examples = 150" belongs to hospital-b.
 """
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -749,7 +750,9 @@ def test_make_refuses_an_unsuitable_python(
         (tmp_path / ".venv/bin").mkdir(parents=True)
         (tmp_path / ".venv/bin/python").write_text(f"#!/bin/sh\necho {python}\n")
         (tmp_path / ".venv/bin/python").chmod(0o755)
-    result = subprocess.run(["make", "demo", *arguments], cwd=tmp_path, capture_output=True, text=True, check=False)
+    environment = {"PATH": os.environ["PATH"]}  # a make that runs this test would pass on its own PYTHON and VENV
+    command = ["make", "demo", *arguments]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode != 0
     assert expected in result.stdout
 
