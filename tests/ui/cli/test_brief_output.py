@@ -143,7 +143,8 @@ def test_omitted_setting_warns_of_a_superseded_method(omitted_lines):
     [("dp-sgd", "warning: The noise will probably swamp"), ("ornstein-uhlenbeck", "warning: Nothing will be learned")],
 )
 def test_noise_that_swamps_a_task_is_a_warning(mechanism, warning):
-    run("new", "study", "--epsilon", 0.01, "--mechanism", mechanism)
+    sites = ["--client=hospital-a=200", "--client=hospital-b=150", "--client=hospital-c=100"]
+    run("new", "study", "--epsilon", 0.01, "--mechanism", mechanism, *sites)
     assert warning in start("--task", "study/task.py")
 
 

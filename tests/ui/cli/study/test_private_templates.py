@@ -37,7 +37,8 @@ def private(tmp_path):
     It has ten rounds, and three sites with 150 examples on average. The sampling probability is 0.25, and the clip norm
     and the learning rate are 1.
     """
-    invoke("new", tmp_path / "clinic", "--epsilon", 4, "--mechanism", "dp-sgd")
+    sites = ["--client=hospital-a=200", "--client=hospital-b=150", "--client=hospital-c=100"]
+    invoke("new", tmp_path / "clinic", "--epsilon", 4, "--mechanism", "dp-sgd", *sites)
     return tmp_path / "clinic/federation.toml"
 
 
