@@ -124,7 +124,11 @@ class Parties:
         return [sys.executable, "-m", "fedbucket", *shlex.split(line)], os.environ | variables
 
     def _read_settings(self) -> dict[Path, bytes]:
-        return {path: path.read_bytes() for path in self.root.glob("**/*.toml")}
+        paths: list[Path] = []
+        # Running clients remove their temporary folders. `os.walk` skips a vanished folder, where `Path.glob` can fail.
+        for folder, _, names in os.walk(self.root):
+            paths += [Path(folder, name) for name in names if name.endswith(".toml")]
+        return {path: path.read_bytes() for path in paths}
 
 
 def write_admissions(path: Path, seed: int) -> None:

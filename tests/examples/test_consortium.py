@@ -1,6 +1,7 @@
 """The consortium example on MinIO, where each party has only the policy that `fedbucket admit` wrote for it."""
 
 import csv
+import os
 import shutil
 
 import boto3
@@ -21,6 +22,25 @@ def connect(variables):
 def read_finished(s3, study):
     response = s3.get_object(Bucket="shared", Key=str(keys.Finished(study)))
     return Finished.from_bytes(response["Body"].read(), study)
+
+
+def test_edits_are_found_while_a_client_removes_a_temporary_folder(tmp_path, monkeypatch):
+    temporary = tmp_path / "lyon/.state/staging"
+    temporary.mkdir(parents=True)
+    settings = tmp_path / "lyon/client.toml"
+    settings.write_text('id = "lyon"')
+    scandir = os.scandir
+
+    def remove_and_scan(folder):
+        if str(folder) == str(temporary):
+            temporary.rmdir()
+        return scandir(folder)
+
+    monkeypatch.setattr(os, "scandir", remove_and_scan)
+    parties = consortium.Parties(tmp_path, administrator={})
+    parties.run("lyon", "--version")
+    assert not temporary.exists()
+    assert parties.edited == {settings}
 
 
 @pytest.mark.lengthy
