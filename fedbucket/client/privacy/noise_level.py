@@ -24,6 +24,9 @@ from fedbucket.protocol.weights import layout
 # on handwritten digits, with ten clients and the unit "client" (benchmarks.privacy.privacy_price). A ratio of 0.10 gave
 # an accuracy of 11 %, which is chance, and a ratio of 0.30 gave 26 %.
 _MIN_SIGNAL_TO_NOISE = 0.2
+# The unit "example" needs a larger ratio, because the examples' gradients mostly cancel in their mean. Seven jobs of
+# benchmarks.training.self_tuning learned next to nothing at a ratio of 1.6. At 3.3, half of the six tried had begun to.
+_MIN_EXAMPLE_SIGNAL_TO_NOISE = 2.0
 _POWERS_OF_TEN = [10.0**exponent for exponent in range(-3, 12)]
 # The values of ε that a warning can suggest: 0.001, 0.002, 0.005, 0.01, …
 _SUGGESTED_EPSILONS = [digit * power for power, digit in product(_POWERS_OF_TEN, (1, 2, 5))]
@@ -124,7 +127,11 @@ def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[No
     if level is None:
         return []
     if not _can_learn(settings, level):
-        return [_describe_excess_noise(settings, dimension)]
+        return [Notice("excess-noise", "Nothing will be learned.", remedy=_suggest_epsilon(settings, dimension))]
+    if not _is_likely_to_learn(settings, level):
+        detail = f"The sites have too few examples to train {dimension:,} weights at this ε."
+        remedy = f"Train fewer weights, or use more examples or a larger ε. {_suggest_epsilon(settings, dimension)}"
+        return [Notice("excess-noise", "The noise will probably swamp the signal.", detail, remedy)]
     # Warn sooner if sites train with their own code, because fedbucket then computes no metric to show the damage.
     if _submits_weights(settings) and level.noise > level.signal:
         return [Notice("excess-noise", "The model will be noisy.", describe_site_noise(settings, dimension))]
@@ -149,13 +156,19 @@ def _submits_weights(settings: FederationSettings) -> bool:
     return settings.is_external and not settings.protects_examples
 
 
-def _can_learn(settings: FederationSettings, level: NoiseLevel) -> bool:
+def _can_learn(settings: FederationSettings, level: NoiseLevel, min_ratio: float = _MIN_SIGNAL_TO_NOISE) -> bool:
     """Return whether anything can be learned: over R rounds, the signal grows as R and the noise as √R."""
-    return math.sqrt(settings.rounds) * level.signal >= _MIN_SIGNAL_TO_NOISE * level.noise
+    return math.sqrt(settings.rounds) * level.signal >= min_ratio * level.noise
 
 
-def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Notice:
-    """Return a warning that nothing will be learned, with the ε from which learning may be possible."""
+def _is_likely_to_learn(settings: FederationSettings, level: NoiseLevel) -> bool:
+    """Return whether the signal is as strong as models usually need with the study's privacy unit."""
+    min_ratio = _MIN_EXAMPLE_SIGNAL_TO_NOISE if settings.protects_examples else _MIN_SIGNAL_TO_NOISE
+    return _can_learn(settings, level, min_ratio)
+
+
+def _suggest_epsilon(settings: FederationSettings, dimension: int) -> str:
+    """Return a sentence with the ε from which learning may be possible; empty if there is no such ε."""
     guarantee = settings.guarantee
     assert guarantee is not None, "only a federation with DP has noise"
     for epsilon in _SUGGESTED_EPSILONS:
@@ -164,12 +177,11 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Noti
         weaker_guarantee = guarantee.model_copy(update={"epsilon": epsilon})
         weaker_settings = settings.model_copy(update={"privacy": weaker_guarantee})
         level = estimate_noise_level(weaker_settings, dimension)
-        if level is not None and _can_learn(weaker_settings, level):
+        if level is not None and _is_likely_to_learn(weaker_settings, level):
             # If the sites share the noise, also state the larger ε that holds when secure aggregation fails.
             masks_caveat = if_masks_fail(epsilon_if_masks_fail(weaker_settings), guarantee.in_words)
-            remedy = f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){masks_caveat}."
-            return Notice("excess-noise", "Nothing will be learned.", remedy=remedy)
-    return Notice("excess-noise", "Nothing will be learned.")
+            return f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){masks_caveat}."
+    return ""
 
 
 def require_reachable_tolerance(settings: FederationSettings, model: Mapping[str, NDArray[Any]]) -> None:

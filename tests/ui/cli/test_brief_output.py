@@ -148,6 +148,15 @@ def test_noise_that_swamps_a_task_is_a_warning(mechanism, warning):
     assert warning in start("--task", "study/task.py")
 
 
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("epsilon", "is_warned"), [(0.01, True), (0.03, True), (0.05, False), (4, False)])
+def test_noise_is_a_warning_before_it_exceeds_the_largest_gradient(epsilon, is_warned):
+    run("new", "study", "--epsilon", epsilon)
+    output = " ".join(start("--task", "study/task.py").split())
+    assert ("warning: The noise will probably swamp the signal" in output) == is_warned
+    assert ("possible from about ε = 0.05 " in output) == is_warned
+
+
 def test_privacy_and_warnings_precede_the_prompt(monkeypatch):
     monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     run("new", "study", "--model", "glm", "--from", *write_sites("ab"))
