@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
+from fedbucket.learners.neural.rehearsal.calibration import is_clearly_off
 from fedbucket.learners.neural.rehearsal.held_out import measure_held_out
 from fedbucket.learners.neural.rehearsal.rivals import train_rival
 from fedbucket.learners.neural.task import task_of
@@ -163,3 +164,39 @@ def test_calibration_is_judged_for_common_outcomes_too(risk, events, is_off):
 def test_few_examples_do_not_condemn_a_model(rows, code):
     _, codes = measure(torch.zeros(rows, 1), torch.linspace(2, 3, rows)[:, None], nn.MSELoss())
     assert codes == [code]
+
+
+def draw_classes(classes, rows=1100, seed=0):
+    """Return logits, and labels for which they are calibrated."""
+    generator = torch.Generator().manual_seed(seed)
+    logits = torch.randn(rows, classes, generator=generator)
+    return logits, torch.multinomial(logits.softmax(1), 1, generator=generator)[:, 0]
+
+
+@pytest.mark.parametrize("loss", [None, nn.CrossEntropyLoss(reduction="sum"), nn.NLLLoss()])
+@pytest.mark.parametrize(
+    ("scale", "shift", "is_off"),
+    [(1, 0, False), (3, 0, True), (0.3, 0, True), (1, -0.7, True)],
+    ids=["calibrated", "overconfident", "underconfident", "neglected class"],
+)
+def test_calibration_is_judged_for_many_classes(loss, scale, shift, is_off):
+    logits, labels = draw_classes(4)
+    outputs = scale * logits + torch.tensor([0, 0, 0, shift])
+    _, codes = measure(outputs.log_softmax(1), labels, loss)
+    assert ("miscalibrated" in codes) == is_off
+
+
+def test_chance_among_many_classes_is_no_miscalibration():
+    assert not is_clearly_off(100, 140, rows=10_000, comparisons=100)
+    assert is_clearly_off(100, 140, rows=10_000)
+
+
+def test_margins_are_not_taken_for_logits():
+    logits, labels = draw_classes(4)
+    assert "miscalibrated" not in measure(3 * logits, labels, nn.MultiMarginLoss())[1]
+
+
+def test_a_loss_that_is_always_zero_is_withheld():
+    measures, codes = measure(AMOUNTS, AMOUNTS, nn.CrossEntropyLoss())
+    assert measures == {}
+    assert codes == ["withheld"]

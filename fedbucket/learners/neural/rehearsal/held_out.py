@@ -20,6 +20,11 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 
 _MIN_EXAMPLES = 30
+_ZERO_LOSS = Notice(
+    "withheld",
+    "The loss is withheld, because it is 0 for a constant prediction too.",
+    remedy="Check that the loss suits the model. Cross entropy is always 0 for one output.",
+)
 _TOO_FEW = Notice(
     "data-remark",
     f"The model does not beat a constant, but fewer than {_MIN_EXAMPLES} held-out examples are too few to judge that.",
@@ -67,6 +72,9 @@ def measure_module(task: Task, module: Module, held_out: Dataset[Any], device: s
     notices = warn_of_event_count(totals)
     if "loss" not in measures:
         notices.append(Notice("withheld", "The loss is not finite.", remedy="Look for NaN in the held-out examples."))
+    elif measures["loss"] == 0 and measures.get(CONSTANT_LOSS) == 0:
+        del measures["loss"], measures[CONSTANT_LOSS]
+        notices.append(_ZERO_LOSS)
     elif CONSTANT_LOSS in measures and measures["loss"] >= measures[CONSTANT_LOSS]:
         is_too_small = len(cast(Sized, held_out)) < _MIN_EXAMPLES
         notices.append(_TOO_FEW if is_too_small else Notice("no-better-than-constant", NO_LOWER_LOSS))

@@ -21,6 +21,12 @@ from fedbucket.learners.neural.data.classes import IGNORED, align_classes, predi
 from fedbucket.learners.neural.data.collation import Batch
 from fedbucket.learners.neural.data.structures import count_rows, to_device
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.rehearsal.calibration import (
+    ClassCounts,
+    count_classes,
+    is_clearly_off,
+    warn_of_class_counts,
+)
 from fedbucket.learners.neural.rehearsal.risks import find_risk_scale, rank_by_risk, select_risk_outputs
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import RATIO, Scores
@@ -31,9 +37,7 @@ from fedbucket.protocol.records import Metrics
 Constant = Callable[[Any, Any], Any]
 """(output, targets) → an output of the same form that predicts the same for every row."""
 
-_CALIBRATED_ODDS_RATIO = 1.25  # odds treat both outcomes alike; for a rare event, this is a ratio of counts
 _MIN_EVENTS = 10  # with fewer rows of either outcome, the interval of an AUC covers too rarely
-_CLEAR_DIFFERENCE = 3  # standard deviations of a count of events
 
 
 @dataclass(frozen=True)
@@ -45,6 +49,7 @@ class BatchTotals:
         labels: the numbers of correct labels and of all labels; None unless the outputs are class scores.
         ranks, events: each row's order of risk, and its outcome; None unless the outcome is yes or no.
         predicted: the sum of the risks; NaN if the outputs are on no known scale.
+        classes: None unless the outputs are the logits of three or more classes.
     """
 
     loss: float
@@ -53,6 +58,7 @@ class BatchTotals:
     ranks: Tensor | None = None
     events: Tensor | None = None
     predicted: float = math.nan
+    classes: ClassCounts | None = None
 
 
 @restores_loss
@@ -74,7 +80,9 @@ def total_batches(
 
         risk_outputs = select_risk_outputs(output, batch.targets)
         if risk_outputs is None:
-            totals.append(BatchTotals(loss, terms, labels))
+            has_labels = labels is not None and terms > 0
+            classes = count_classes(output, batch.targets, loss / terms) if has_labels else None
+            totals.append(BatchTotals(loss, terms, labels, classes=classes))
             continue
         if not totals:
             scale = find_risk_scale(task, output, batch.targets)
@@ -166,17 +174,16 @@ def _count_rarer_outcome(totals: Sequence[BatchTotals]) -> int:
 
 
 def warn_of_event_count(totals: Sequence[BatchTotals]) -> list[Notice]:
-    """Return a warning if a risk model predicts clearly too many or too few events."""
+    """Return a warning if a model predicts clearly too many or too few events, or rows of a class."""
+    class_counts = [batch.classes for batch in totals if batch.classes is not None]
+    if len(class_counts) == len(totals):
+        return warn_of_class_counts(class_counts)
     predicted = sum(batch.predicted for batch in totals)
     observed = sum(int(batch.events.sum()) for batch in totals if batch.events is not None)
     rows = sum(len(batch.events) for batch in totals if batch.events is not None)
     if not rows or not math.isfinite(predicted):
         return []
-    fewer, more = sorted((predicted, observed))
-    if more * (rows - fewer) <= _CALIBRATED_ODDS_RATIO * fewer * (rows - more):
-        return []
-    variance = max(events * (1 - events / rows) for events in (fewer, more))  # binomial
-    if more - fewer <= _CLEAR_DIFFERENCE * math.sqrt(max(variance, 1)):
+    if not is_clearly_off(predicted, observed, rows):
         return []
     sentence = f"The model predicts {predicted:,.0f} events where {observed:,} occurred."
     return [Notice("miscalibrated", sentence, remedy="Recalibrate it before you use its outputs as risks.")]

@@ -1,0 +1,88 @@
+"""Compare a classifier's predicted counts with the observed ones, on held-out examples and without noise."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from fedbucket.learners.neural.data.classes import IGNORED
+from fedbucket.protocol.notices import Notice
+
+_CALIBRATED_ODDS_RATIO = 1.25  # odds treat both outcomes alike; for a rare event, this is a ratio of counts
+_CLEAR_DIFFERENCE = 3  # standard deviations of a count
+
+
+@dataclass(frozen=True)
+class ClassCounts:
+    """A batch's counts, for a classifier of three or more classes.
+
+    Attributes:
+        predicted, observed: each class's sum of probabilities, and its number of rows.
+        confidence: the sum of each row's highest probability, which predicts the number of `correct` rows.
+    """
+
+    predicted: Tensor
+    observed: Tensor
+    confidence: float
+    correct: int
+
+
+def count_classes(output: Any, labels: Tensor, mean_loss: float) -> ClassCounts | None:
+    """Return a classifier's counts; None unless each row has one label, and the loss treats the scores as logits."""
+    scores = output["logits"] if isinstance(output, Mapping) else output
+    if scores.ndim != 2 or scores.shape[1] < 3:
+        return None
+    is_labelled = labels != IGNORED
+    logits = scores[is_labelled].double()
+    classes = labels[is_labelled].long()
+    cross_entropy = functional.cross_entropy(logits, classes).item()
+    if not math.isclose(mean_loss, cross_entropy, rel_tol=1e-3, abs_tol=1e-5):
+        return None
+    probabilities = logits.softmax(dim=1)
+    highest, chosen = probabilities.max(dim=1)
+    return ClassCounts(
+        predicted=probabilities.sum(dim=0),
+        observed=torch.bincount(classes, minlength=scores.shape[1]),
+        confidence=float(highest.sum()),
+        correct=int((chosen == classes).sum()),
+    )
+
+
+def is_clearly_off(predicted: float, observed: float, rows: int, comparisons: int = 1) -> bool:
+    """Return whether two counts differ notably, and by more than chance explains in so many comparisons."""
+    fewer, more = sorted((predicted, observed))
+    if more * (rows - fewer) <= _CALIBRATED_ODDS_RATIO * fewer * (rows - more):
+        return False
+    variance = max(events * (1 - events / rows) for events in (fewer, more))  # binomial
+    limit = math.sqrt(_CLEAR_DIFFERENCE**2 + 2 * math.log(comparisons))  # a normal tail falls as exp(−z²/2)
+    return more - fewer > limit * math.sqrt(max(variance, 1))
+
+
+def warn_of_class_counts(batches: Sequence[ClassCounts]) -> list[Notice]:
+    """Return a warning if the model misjudges the size of a class, or its own accuracy."""
+    if len({len(batch.observed) for batch in batches}) != 1:  # as in multiple choice, where the classes vary
+        return []
+    predicted = torch.stack([batch.predicted for batch in batches]).sum(dim=0).tolist()
+    observed = torch.stack([batch.observed for batch in batches]).sum(dim=0).tolist()
+    rows = sum(observed)
+    classes = len(observed)
+
+    findings = []
+    misjudged = [label for label in range(classes) if is_clearly_off(predicted[label], observed[label], rows, classes)]
+    if misjudged:
+        worst = max(misjudged, key=lambda label: abs(predicted[label] - observed[label]))
+        findings.append(
+            f"It predicts {predicted[worst]:,.0f} rows of class {worst} where {observed[worst]:,} occurred."
+        )
+    confidence = sum(batch.confidence for batch in batches)
+    correct = sum(batch.correct for batch in batches)
+    if is_clearly_off(confidence, correct, rows):
+        findings.append(f"It expects to be right on {confidence:,.0f} of {rows:,} rows, but is right on {correct:,}.")
+    if not findings:
+        return []
+    remedy = "Recalibrate it before you use its outputs as probabilities."
+    return [Notice("miscalibrated", "The model is miscalibrated.", " ".join(findings), remedy)]
