@@ -251,7 +251,9 @@ def round_epsilon(epsilon: float) -> float:
 
 
 def format_spent(epsilon: float) -> str:
-    """Return a computed ε, rounded up to one decimal."""
+    """Return a computed ε, rounded up to one decimal or, below 0.1, to three significant digits."""
+    if 0 < epsilon < 0.1:
+        return f"{round_epsilon(epsilon):g}"
     tenths = math.ceil(10 * epsilon - 1e-6)  # the tolerance keeps 4.00000001 from becoming 4.1
     return f"{tenths / 10:.1f}"
 
