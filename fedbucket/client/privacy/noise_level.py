@@ -129,8 +129,8 @@ def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[No
     if not _can_learn(settings, level):
         return [Notice("excess-noise", "Nothing will be learned.", remedy=_suggest_epsilon(settings, dimension))]
     if not _is_likely_to_learn(settings, level):
-        detail = f"The sites have too few examples to train {dimension:,} weights at this ε."
-        remedy = f"Train fewer weights, or use more examples or a larger ε. {_suggest_epsilon(settings, dimension)}"
+        detail = f"The sites have too few examples to train {dimension:,} weights well at this ε."
+        remedy = "Train fewer weights, or use more examples or a much larger ε."
         return [Notice("excess-noise", "The noise will probably swamp the signal.", detail, remedy)]
     # Warn sooner if sites train with their own code, because fedbucket then computes no metric to show the damage.
     if _submits_weights(settings) and level.noise > level.signal:

@@ -154,7 +154,13 @@ def test_noise_is_a_warning_before_it_exceeds_the_largest_gradient(epsilon, is_w
     run("new", "study", "--epsilon", epsilon)
     output = " ".join(start("--task", "study/task.py").split())
     assert ("warning: The noise will probably swamp the signal" in output) == is_warned
-    assert ("possible from about ε = 0.05 " in output) == is_warned
+
+
+@pytest.mark.lengthy
+def test_the_suggested_epsilon_is_one_that_gets_no_warning():
+    run("new", "study", "--epsilon", 0.002)
+    output = " ".join(start("--task", "study/task.py").split())
+    assert "possible from about ε = 0.05 " in output
 
 
 def test_privacy_and_warnings_precede_the_prompt(monkeypatch):

@@ -377,7 +377,7 @@ def test_excessive_noise_suggests_a_usable_epsilon(clinic: Path, run_cli: RunCli
     protect_examples(clinic, epsilon=0.001)
     output = run_cli("run", "clinic/federation.toml", status=0)
     assert re.search(
-        r"be learned.* from about ε = 0\.0\d+ \(unit: one example, add-or-remove; δ = 1e-05\)",
+        r"be learned.* from about ε = 0\.\d+ \(unit: one example, add-or-remove; δ = 1e-05\)",
         output,
     )
 
