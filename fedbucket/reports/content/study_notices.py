@@ -89,13 +89,16 @@ def _list_protection_notices(settings: FederationSettings, total: TotalEpsilon |
 
 
 def warn_of_fixed_clipping(settings: FederationSettings, classes: int | None) -> Iterator[Notice]:
-    """Yield a warning if a study does not tune itself, although that suits its model."""
+    """Yield a warning if a study does not tune itself, or only a note if a fixed clip norm suits its model."""
     if settings.uses_sums or not settings.protects_examples or settings.privacy.mechanism == "dp-sgd":
         return
     suits_tuning = should_self_tune(MIN_TUNED_ROUNDS, classes=classes)
     if suits_tuning and not settings.is_self_tuning:
         remedy = f"For self-tuning, give no clip norm, and at least {MIN_TUNED_ROUNDS} rounds; 100 are far better."
         yield Notice("biased-method", "This study does not tune itself.", FIXED_CLIPPING_BIAS, remedy)
+    elif not settings.is_self_tuning:
+        detail = "Probabilities can be overconfident, and too low for rare classes."
+        yield Notice("proposed-setting", "The fixed clip norm favours accuracy.", detail)
 
 
 def list_setting_notices(settings: FederationSettings) -> list[Notice]:

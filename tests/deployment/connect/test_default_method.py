@@ -48,7 +48,9 @@ def create(folder, model=None, **options):
 def test_the_model_and_the_options_decide(tmp_path, capsys, outputs, options, is_tuned, warns):
     model = nn.ModuleDict({"head": nn.Linear(8, outputs), "body": nn.Linear(4, 8)})
     assert read_federation(create(tmp_path, model, **options)).is_self_tuning == is_tuned
-    assert ("far too low" in capsys.readouterr().err) == warns
+    output = capsys.readouterr().err
+    assert ("far too low" in output) == warns
+    assert ("note: The fixed clip norm favours accuracy" in output) == (not is_tuned and not warns)
 
 
 @pytest.mark.parametrize(
