@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.rehearsal.calibration import is_clearly_off
+from fedbucket.learners.neural.rehearsal.calibration import ClassCounts, is_clearly_off, warn_of_class_counts
 from fedbucket.learners.neural.rehearsal.held_out import measure_held_out
 from fedbucket.learners.neural.rehearsal.rivals import train_rival
 from fedbucket.learners.neural.task import task_of
@@ -200,3 +200,17 @@ def test_a_loss_that_is_always_zero_is_withheld():
     measures, codes = measure(AMOUNTS, AMOUNTS, nn.CrossEntropyLoss())
     assert measures == {}
     assert codes == ["withheld"]
+
+
+def test_the_warning_names_the_class_with_the_worst_ratio():
+    counts = ClassCounts(torch.tensor([900.0, 80, 20]), torch.tensor([800, 120, 80]), confidence=900, correct=800)
+    (notice,) = warn_of_class_counts([counts])
+    assert "20 rows of class 2 where 80 occurred" in notice.detail
+    assert "right on 900 of 1,000 rows, but is right on 800" in notice.detail
+
+
+def test_ignored_labels_do_not_weight_their_batch():
+    logits, labels = draw_classes(4)
+    labels[1:200] = -100
+    measures, _ = measure(logits, labels, nn.CrossEntropyLoss())
+    assert measures["loss"] == pytest.approx(functional.cross_entropy(logits, labels).item(), rel=1e-5)

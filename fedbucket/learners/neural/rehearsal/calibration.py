@@ -74,10 +74,9 @@ def warn_of_class_counts(batches: Sequence[ClassCounts]) -> list[Notice]:
     findings = []
     misjudged = [label for label in range(classes) if is_clearly_off(predicted[label], observed[label], rows, classes)]
     if misjudged:
-        worst = max(misjudged, key=lambda label: abs(predicted[label] - observed[label]))
-        findings.append(
-            f"It predicts {predicted[worst]:,.0f} rows of class {worst} where {observed[worst]:,} occurred."
-        )
+        ratios = {label: (predicted[label] + 1) / (observed[label] + 1) for label in misjudged}  # a count can be 0
+        worst = max(ratios, key=lambda label: abs(math.log(ratios[label])))
+        findings.append(f"It expects {predicted[worst]:,.0f} rows of class {worst} where {observed[worst]:,} occurred.")
     confidence = sum(batch.confidence for batch in batches)
     correct = sum(batch.correct for batch in batches)
     if is_clearly_off(confidence, correct, rows):

@@ -82,6 +82,10 @@ def total_batches(
         if risk_outputs is None:
             has_labels = labels is not None and terms > 0
             classes = count_classes(output, batch.targets, loss / terms) if has_labels else None
+            if classes is not None:  # the loss is then known to be a mean over the labelled rows only
+                labelled = int(classes.observed.sum())
+                loss *= labelled / terms
+                terms = labelled
             totals.append(BatchTotals(loss, terms, labels, classes=classes))
             continue
         if not totals:
