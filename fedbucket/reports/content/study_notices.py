@@ -15,7 +15,13 @@ from fedbucket.protocol.notices import FOLDED_IN_RESULTS, Notice, without_repeat
 from fedbucket.protocol.privacy.promise import TotalEpsilon, can_cost_both_totals, state_total_epsilon
 from fedbucket.protocol.privacy.statement import EXACT_SUMS
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.settings.self_tuning import FIXED_CLIPPING_BIAS, MIN_TUNED_ROUNDS, should_self_tune
+from fedbucket.protocol.settings.self_tuning import (
+    FIXED_CLIPPING_BIAS,
+    MIN_TUNED_ROUNDS,
+    TURN_ON_TUNING,
+    has_fixed_tuning,
+    should_self_tune,
+)
 
 _NO_DP = "This study has no differential privacy."
 
@@ -98,7 +104,8 @@ def warn_of_fixed_clipping(settings: FederationSettings, classes: int | None) ->
         yield Notice("biased-method", "This study does not tune itself.", FIXED_CLIPPING_BIAS, remedy)
     elif not settings.is_self_tuning:
         detail = "Probabilities can be overconfident, and too low for rare classes."
-        yield Notice("proposed-setting", "The fixed clip norm favours accuracy.", detail)
+        remedy = TURN_ON_TUNING if has_fixed_tuning(settings) else ""
+        yield Notice("proposed-setting", "This classifier has a fixed clip norm.", detail, remedy)
 
 
 def list_setting_notices(settings: FederationSettings) -> list[Notice]:

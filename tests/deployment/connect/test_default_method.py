@@ -50,7 +50,7 @@ def test_the_model_and_the_options_decide(tmp_path, capsys, outputs, options, is
     assert read_federation(create(tmp_path, model, **options)).is_self_tuning == is_tuned
     output = capsys.readouterr().err
     assert ("far too low" in output) == warns
-    assert ("note: The fixed clip norm favours accuracy" in output) == (not is_tuned and not warns)
+    assert ("note: This classifier has a fixed clip norm" in output) == (not is_tuned and not warns)
 
 
 @pytest.mark.parametrize(
