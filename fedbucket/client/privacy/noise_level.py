@@ -24,8 +24,8 @@ from fedbucket.protocol.weights import layout
 # on handwritten digits, with ten clients and the unit "client" (benchmarks.privacy.privacy_price). A ratio of 0.10 gave
 # an accuracy of 11 %, which is chance, and a ratio of 0.30 gave 26 %.
 _MIN_SIGNAL_TO_NOISE = 0.2
-# The unit "example" needs a larger ratio, because the examples' gradients mostly cancel in their mean. Seven jobs of
-# benchmarks.training.self_tuning learned next to nothing at a ratio of 1.6. At 3.3, some had begun to learn.
+# The unit "example" needs a larger ratio, because the examples' gradients mostly cancel in their mean. At a ratio of
+# 1.6, seven models from benchmarks.training.self_tuning were at best slightly better than a constant prediction.
 _MIN_EXAMPLE_SIGNAL_TO_NOISE = 2.0
 _POWERS_OF_TEN = [10.0**exponent for exponent in range(-3, 12)]
 # The values of ε that a warning can suggest: 0.001, 0.002, 0.005, 0.01, …
