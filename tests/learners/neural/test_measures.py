@@ -214,3 +214,9 @@ def test_ignored_labels_do_not_weight_their_batch():
     labels[1:200] = -100
     measures, _ = measure(logits, labels, nn.CrossEntropyLoss())
     assert measures["loss"] == pytest.approx(functional.cross_entropy(logits, labels).item(), rel=1e-5)
+
+
+def test_a_batch_without_labels_does_not_hide_miscalibration():
+    logits, labels = draw_classes(4, rows=3300)
+    labels[1100:] = -100
+    assert "miscalibrated" in measure(3 * logits, labels, loss=None)[1]

@@ -1,7 +1,7 @@
 """Compare a classifier's predicted counts with the observed ones, on held-out examples and without noise."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedbucket.learners.neural.data.classes import IGNORED
+from fedbucket.learners.neural.data.classes import IGNORED, align_classes
 from fedbucket.protocol.notices import Notice
 
 _CALIBRATED_ODDS_RATIO = 1.25  # odds treat both outcomes alike; for a rare event, this is a ratio of counts
@@ -33,7 +33,10 @@ class ClassCounts:
 
 def count_classes(output: Any, labels: Tensor, mean_loss: float) -> ClassCounts | None:
     """Return a classifier's counts; None unless each row has one label, and the loss treats the scores as logits."""
-    scores = output["logits"] if isinstance(output, Mapping) else output
+    aligned = align_classes(output, labels)
+    if aligned is None:
+        return None
+    scores, _ = aligned
     if scores.ndim != 2 or scores.shape[1] < 3:
         return None
     is_labelled = labels != IGNORED

@@ -180,7 +180,8 @@ def _count_rarer_outcome(totals: Sequence[BatchTotals]) -> int:
 def warn_of_event_count(totals: Sequence[BatchTotals]) -> list[Notice]:
     """Return a warning if a model predicts clearly too many or too few events, or rows of a class."""
     class_counts = [batch.classes for batch in totals if batch.classes is not None]
-    if len(class_counts) == len(totals):
+    labelled_batches = [batch for batch in totals if batch.terms]
+    if len(class_counts) == len(labelled_batches):
         return warn_of_class_counts(class_counts)
     predicted = sum(batch.predicted for batch in totals)
     observed = sum(int(batch.events.sum()) for batch in totals if batch.events is not None)
