@@ -101,17 +101,12 @@ def write_results(
 
     comparison = NOTHING  # an untrained model is not scored
     if ending.learned:  # at least one round was averaged
-        baseline_seconds = None  # None trains no baselines
-        if federation.local.baselines and federation.kind.holds_out_rows:
-            # This is the total for all baselines, of which `pool.size` train at the same time.
-            baseline_seconds = max(_MIN_BASELINE_SECONDS, run_seconds) * pool.size
+        baseline_seconds = _allot_baseline_seconds(federation, pool, run_seconds)
         comparison = compare(run, pool, settings.roster, finished.round, baseline_seconds, progress)
     comparison, comparison_notices = withhold_failed_baselines(comparison, judges_scores=not settings.uses_sums)
     if not settings.uses_sums:
         comparison_notices += warn_of_setbacks(comparison, rounds, settings)
-    is_rehearsal = settings.is_external and federation.functions
-    if is_rehearsal and comparison.initial:  # the user's model had been trained, and no record says how
-        record_file_origin(run.parent, settings)
+    _record_earlier_training(federation, run, pool, comparison)
 
     summary = _describe_run(federation, run, finished, run_seconds)
     summary.update(ending.in_json)
@@ -139,6 +134,28 @@ def write_results(
     if report:
         _try_to_write_report(run)
     return content
+
+
+def _allot_baseline_seconds(federation: FederationFolder, pool: Executor, run_seconds: float) -> float | None:
+    """Return the total time for all baselines, of which `pool.size` train at once; None if none is to be trained."""
+    if not federation.local.baselines or not federation.kind.holds_out_rows:
+        return None
+    return max(_MIN_BASELINE_SECONDS, run_seconds) * pool.size
+
+
+def _record_earlier_training(
+    federation: FederationFolder, run: RunFolder, pool: Executor, comparison: Comparison
+) -> None:
+    """Record that the origin of a rehearsal's initial weights is unknown, if they have been trained."""
+    is_rehearsal = federation.settings.is_external and federation.functions
+    if not is_rehearsal:
+        return
+    if comparison.federated:
+        is_pretrained = bool(comparison.initial)
+    else:  # nothing was scored, so only the weights can show it
+        _, is_pretrained = pool.call("before_training")
+    if is_pretrained:
+        record_file_origin(run.parent, federation.settings)
 
 
 def _try_to_write_report(run: RunFolder) -> None:

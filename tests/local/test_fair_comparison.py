@@ -99,6 +99,20 @@ def test_a_private_rehearsal_does_not_vouch_for_trained_weights(is_pretrained):
 
 
 @pytest.mark.lengthy
+@pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
+@pytest.mark.parametrize("weights", ["fresh", "trained", "frozen"])
+def test_trained_weights_are_recognised_without_a_test_set(weights):
+    torch.manual_seed(0)
+    inputs = torch.randn(40, 32)
+    model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 2))
+    if weights == "trained":
+        model[0].weight.data += 0.2 * torch.outer(inputs[0], inputs[1])
+    model[0].requires_grad_(weights != "frozen")
+    run = fedbucket.simulate(model, (inputs, (inputs[:, 0] > 0).long()), sites=2, rounds=1, quiet=True)
+    assert ("initial weights is unknown" in run.result.privacy) == (weights != "fresh")
+
+
+@pytest.mark.lengthy
 def test_a_site_without_events_gives_no_gain(tmp_path):
     inputs = torch.randn(120, 1, generator=torch.Generator().manual_seed(0))
     events = (torch.arange(120) % 2).float()[:, None]
