@@ -99,10 +99,12 @@ class NeuralSite(Site[Module]):
         return self._training(assignment)
 
     def check(self) -> PreflightResult:
+        doubts = []
         # With `is_table_judged`, the caller has already checked the table against the schema.
         if self.schema is not None and not self.access.is_table_judged:
-            require_trainable_table(self.source, self.schema)
-        return self._training.run_preflight(self.settings)
+            doubts = require_trainable_table(self.source, self.schema)
+        preflight = self._training.run_preflight(self.settings)
+        return preflight._replace(notes=[*doubts, *preflight.notes])
 
     def estimate_round(self) -> RoundTime | None:
         if self._task.trains_itself:  # the task has its own train()

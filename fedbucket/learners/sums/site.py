@@ -108,8 +108,9 @@ class SumSite(Site[Predictor]):
             self._save_caches()
 
     def check(self) -> PreflightResult:
-        require_trainable_table(self.source, self.table)
-        notes = [] if self.count_summed_rows() else [str(NO_USABLE_ROWS)]
+        notes = require_trainable_table(self.source, self.table)
+        if not self.count_summed_rows():
+            notes.append(str(NO_USABLE_ROWS))
         return PreflightResult(notes, shapes={}, frozen=None)
 
     def check_test_set(self, test: str) -> None:

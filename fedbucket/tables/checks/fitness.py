@@ -200,13 +200,14 @@ def detect_and_check(
     return detection, checked
 
 
-def require_trainable_table(source: str | Path, table: Table) -> None:
-    """Raise TaskError if a table of version 2 is not fit to train on."""
+def require_trainable_table(source: str | Path, table: Table) -> list[str]:
+    """Raise TaskError if a table of version 2 is not fit to train on. Return the warnings about doubtful codings."""
     if table.version == 1:
-        return
-    problems = assess(source, table).problems
-    if problems:
-        raise TaskError(escape_invisible("\n  ".join([f"{source} does not fit the agreed table:", *problems])))
+        return []
+    fitness = assess(source, table)
+    if fitness.problems:
+        raise TaskError(escape_invisible("\n  ".join([f"{source} does not fit the agreed table:", *fitness.problems])))
+    return [escape_invisible(doubt) for doubt in fitness.doubts]
 
 
 def list_implausible(checked: Checked, table: Table, declared: FileFormat) -> Iterator[str]:

@@ -176,7 +176,7 @@ def _check_table(
     findings = check_table(fitness, client, settings, site, size_warning)
     preflight = None
     if findings.fits:
-        preflight = run_preflight(client, folder, settings, task, cache)
+        preflight = run_preflight(client, folder, settings, task, cache, is_table_judged=True)
 
     # A preflight that could not run here, with the outcome "not run", does not make the table fail.
     is_refused = preflight is not None and preflight.outcome == "refused"

@@ -119,6 +119,18 @@ def test_a_site_is_warned_of_its_codes_but_not_refused(sites):
     assert not fitness.problems
 
 
+@pytest.mark.parametrize("model", ["glm", "mlp"])
+def test_run_and_check_name_a_code_that_was_added_after_new(sites, model):
+    create(sites, f"--target died --model {model} --no-privacy --rounds 8")
+    own = sites["lake"]
+    own.assign(age=own.age.mask(own.index < 4, -9)).to_csv("lake.csv", index=False)
+    advice = '`missing = ["-9"]`'
+    printed = say(RUN)
+    assert "lake: 'age'" in printed
+    assert printed.count(advice) == 1
+    assert say("check study/clients/lake.toml").count(advice) == 1
+
+
 def test_advice_maps_both_codes_of_a_shifted_outcome(sites):
     create(sites, "--target died")
     own = sites["hill"]
