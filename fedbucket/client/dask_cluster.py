@@ -21,6 +21,7 @@ from distributed import Client, KilledWorker, LocalCluster, Security
 
 from fedbucket._version import __version__
 from fedbucket.client.dask_nanny import RestoringNanny
+from fedbucket.client.dask_security import EofTolerantSecurity
 from fedbucket.protocol.errors import BlockLost, ClusterError, FedbucketError
 from fedbucket.protocol.settings.dask import DaskSettings, is_protected
 from fedbucket.tables.blocks.building import Item, Result
@@ -204,7 +205,7 @@ def _read_security(settings: DaskSettings, folder: Path) -> Security:
     for file in files.values():
         if not Path(file).is_file():
             raise ClusterError(f"{file}: no such file, but [dask] in client.toml names it")
-    return Security(require_encryption=True, **files)
+    return EofTolerantSecurity(require_encryption=True, **files)
 
 
 @contextmanager
@@ -232,7 +233,7 @@ def _start_workers(settings: DaskSettings, scratch: Path) -> Iterator[LocalClust
             processes=True,
             worker_class=RestoringNanny,
             memory_limit=0,  # no limit
-            security=True,
+            security=EofTolerantSecurity.temporary(),
             host=_LOOPBACK,
             dashboard_address=None,
             # The scheduler's HTTP server listens even without a dashboard. Give it a free loopback port.

@@ -4,6 +4,7 @@ import gc
 import json
 import logging
 import os
+import ssl
 import subprocess
 import sys
 import time
@@ -164,6 +165,9 @@ def test_local_workers_use_secure_defaults(root, caplog, monkeypatch):
         sockets = psutil.Process(worker["pid"]).net_connections()
         assert {socket.laddr.ip for socket in sockets} == {"127.0.0.1"}
         assert cluster.client.scheduler.address.startswith("tls://127.0.0.1:")
+        for arguments in (cluster.client.connection_args, cluster.client.security.get_listen_args("scheduler")):
+            assert arguments["ssl_context"].verify_mode == ssl.CERT_REQUIRED
+            assert ssl.OP_IGNORE_UNEXPECTED_EOF in arguments["ssl_context"].options
         assert worker["storage"] == "dict"  # in memory, so that nothing spills to disk
         assert worker["routes"] == []  # no HTTP pages
     finally:

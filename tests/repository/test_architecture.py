@@ -417,7 +417,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.tables.schema.site_files",
         "fedbucket.tables.schema.site_split",
     ),
-    "dask": ("fedbucket.client.dask_cluster", "fedbucket.client.dask_nanny"),
+    "dask": ("fedbucket.client.dask_cluster", "fedbucket.client.dask_nanny", "fedbucket.client.dask_security"),
     "sklearn": ("fedbucket.ui.notebook.estimators", "fedbucket.ui.notebook.scorers"),
     "sql": (
         "fedbucket.tables.sql.columns",
