@@ -248,7 +248,10 @@ def plot_rounds(run: RunFacts) -> list[Figure]:
     notes = ["Measured on the common test set."]
     if not run.tested:
         caption += ", as reported by the sites"
-        notes = ["Measured by the sites on their own rows. The mean is weighted by their declared examples."]
+        notes = [
+            "Measured by the sites on their own rows, at the start of each round. The mean is weighted by their "
+            "declared examples."
+        ]
     elif any(_has_interval(result) for result in run.results.values()):
         notes.append(
             f"Bars at the right are 95{SPACE}% confidence intervals of each baseline's difference from the federated "
@@ -264,7 +267,7 @@ def _has_interval(result: MetricComparison) -> bool:
 
 
 def _plot_metric(run: RunFacts, name: str) -> RoundsPlot:
-    points = [(round_.number, run.measured(round_).get(name)) for round_ in run.rounds]
+    points = [(round_.number + 1, run.measured(round_).get(name)) for round_ in run.rounds]
     result = run.results.get(name)
     if result is None:  # there are no baselines to compare with, so show only the latest value
         values = [value for _, value in points if value is not None]
@@ -272,7 +275,8 @@ def _plot_metric(run: RunFacts, name: str) -> RoundsPlot:
     title = label(name)
     if "constant" in result.values:
         title += f" ({run.constant}: {metric(name, result.values['constant'])})"
-    return RoundsPlot(title, result, points, run.void_rounds, run.constant)
+    void_rounds = [number + 1 for number in run.void_rounds]
+    return RoundsPlot(title, result, points, void_rounds, run.constant)
 
 
 def tabulate_gradients(gradients: GradientNorms) -> Table:

@@ -34,7 +34,8 @@ def _list_gaps(run: RunFacts) -> list[str]:
     """Return a phrase for each way in which rounds or updates were lost, such as "2 absences"."""
     gaps = []
     if run.void_rounds:
-        gaps.append(f"{count(len(run.void_rounds), 'void round')} ({ranges(run.void_rounds)})")
+        numbers = [number + 1 for number in run.void_rounds]
+        gaps.append(f"{count(len(numbers), 'void round')} ({ranges(numbers)})")
     gaps += [count(occurrences, incident) for occurrences, incident in count_incidents(run.rounds) if occurrences]
     left_out = sum(len(round_.left_out) for round_ in run.rounds)  # valid updates that were not averaged
     if left_out:

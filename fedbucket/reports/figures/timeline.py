@@ -99,7 +99,7 @@ def timeline_chart(round_: ReportedRound, clients: Sequence[str]) -> Chart:
         y += height
 
     grid = _draw_time_axis(scale, bottom=y)
-    description = f"Round {round_.number}, of median length, took {duration(total_seconds)}."
+    description = f"Round {round_.number + 1}, of median length, took {duration(total_seconds)}."
     drawing = canvas("Timeline of one round", description, y + TICKS_HEIGHT, [*grid, *parts])
     return Chart(drawing, left=gutter_width([shorten_name(name) for _, name in rows]), right=16)
 

@@ -27,7 +27,7 @@ def _draw_curves(comparison: Compared) -> list[tuple[str, Chart]]:
     for name in comparison.metrics:
         curves = {}
         for run_name, entry in comparison.runs.items():
-            points = [(round_.number, entry.run.measured(round_).get(name)) for round_ in entry.run.rounds]
+            points = [(round_.number + 1, entry.run.measured(round_).get(name)) for round_ in entry.run.rounds]
             if any(value is not None for _, value in points):
                 curves[run_name] = points
         if curves:  # a metric on the clients' held-out rows has no curve: it is measured only for the last model

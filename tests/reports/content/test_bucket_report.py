@@ -139,7 +139,7 @@ def test_page_shows_and_labels_shared_metrics() -> None:
     assert "Source The shared bucket alone." in text
     rows = {row[0]: row for row in page_of(run_with_incidents()).rows}
     assert rows["round"][2:4] == ["shared AUC", "shared accuracy"]
-    assert rows["0"][2:4] == ["0.500", "78.1 %"]  # birch's 75 % on 50 examples, and cedar's 100 % on 7
+    assert rows["1"][2:4] == ["0.500", "78.1 %"]  # birch's 75 % on 50 examples, and cedar's 100 % on 7
 
 
 def test_page_without_metrics_explains_the_missing_test_set() -> None:

@@ -89,7 +89,7 @@ def test_run_without_a_complete_round_says_so() -> None:
 
 def test_the_first_screen_says_who_took_part_and_what_went_wrong() -> None:
     assert (
-        "35 of 40 rounds averaged the updates of all ten sites; three void rounds (7 and 12–13), one absence, "
+        "35 of 40 rounds averaged the updates of all ten sites; three void rounds (8 and 13–14), one absence, "
         "one skipped round, one rejection and one update left out." in first_screen(page(private()).text)
     )
 

@@ -323,8 +323,14 @@ def test_close_labels_do_not_overlap() -> None:
 def test_void_rounds_are_marked_in_the_curve_and_in_the_table() -> None:
     report = page(private())
     assert report.source.count('class="void"') == 3
-    assert "three void rounds (7 and 12–13)" in report.text
-    assert [row[0] for row in report.rows if "void" in row] == ["7", "12", "13"]
+    assert "three void rounds (8 and 13–14)" in report.text
+    assert [row[0] for row in report.rows if "void" in row] == ["8", "13", "14"]
+    assert re.findall(r"round (\d+): void", report.source) == ["8", "13", "14"]
+
+
+def test_the_curve_counts_rounds_from_one() -> None:
+    numbers = re.findall(r"<title>round (\d+): ", render(*plain()))
+    assert (numbers[0], numbers[-1]) == ("1", "40")
 
 
 @pytest.mark.lengthy
@@ -346,15 +352,15 @@ def test_clients_that_lose_are_named_first() -> None:
 
 def test_the_table_says_who_was_missing_and_why() -> None:
     rows = {row[0]: row for row in page(private()).rows}
-    assert rows["3"][1] == "9/10"
-    assert rows["3"][-2:] == ["absent", "client-03"]
-    assert "".join(rows["9"][7:]) == "skippedclient-02;left outclient-04;rejectedclient-05 (non-finite)"
-    assert rows["39"][1:4] == ["10/10", "93.1 %", "1.0 %"]
+    assert rows["4"][1] == "9/10"
+    assert rows["4"][-2:] == ["absent", "client-03"]
+    assert "".join(rows["10"][7:]) == "skippedclient-02;left outclient-04;rejectedclient-05 (non-finite)"
+    assert rows["40"][1:4] == ["10/10", "93.1 %", "1.0 %"]
 
 
 def test_resumed_round_has_no_time_and_a_note() -> None:
     report = page(private())
-    assert {row[0]: row for row in report.rows}["11"][6] == "—"
+    assert {row[0]: row for row in report.rows}["12"][6] == "—"
     assert "Time —: resumed after a crash." in report.text
 
 
@@ -487,7 +493,7 @@ def test_numbers_that_are_not_finite_are_shown_as_missing() -> None:
     summary, rounds = plain()
     rounds[5] |= {"metrics": {"accuracy": math.nan}, "relative_change": math.inf}
     report = page((summary, rounds))
-    assert {row[0]: row for row in report.rows}["5"][2:4] == ["—", "—"]
+    assert {row[0]: row for row in report.rows}["6"][2:4] == ["—", "—"]
     assert not re.search(r"\b(nan|inf)\b", report.source)
 
 
@@ -497,7 +503,7 @@ def test_an_empty_summary_still_makes_a_page() -> None:
 
 def test_a_round_that_carries_only_its_number_still_makes_a_row() -> None:
     report = page((make_summary(names(2), []), [{"round": 0}]))
-    assert ["0", "0/2", "—", "—", "—", "—", "nobody"] in report.rows
+    assert ["1", "0/2", "—", "—", "—", "—", "nobody"] in report.rows
 
 
 def test_running_study_shows_its_metrics_so_far() -> None:
