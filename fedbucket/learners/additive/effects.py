@@ -25,6 +25,9 @@ _MAX_DOUBTFUL_SHARE = 0.25  # the rows between the quartiles are never treated a
 _TUKEY_FENCE = 1.5  # interquartile ranges beyond a quartile
 _MIN_MASS = 1e-9  # above 0, so that the knots' ranks increase strictly
 _COLLAPSED_WIDTH = 1e-6  # a plotted range has collapsed if the fences leave at most this share of its width
+_WHOLE_TOLERANCE = 0.2  # noise moves a knot up to about this far from the whole number that it stands for
+_MIN_WHOLE_SHARE = 0.9  # of the rows, at such knots; a continuous column has about 0.4
+_MIN_TIED_NUMBERS = 2  # a continuous amount, too, has several knots at 0
 
 
 def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Effect]:
@@ -111,6 +114,8 @@ def _compute_effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect
         has_others = not is_closed and term.name not in model.table.include
     else:
         points = _central_knots(model, term)
+        if _holds_few_whole_numbers(model, term):  # between them, no row has shaped the curve
+            points = _list_whole_neighbours(points)
         at = tuple(points.tolist())
         has_others = not isinstance(term.column.missing, float)  # a float is the number that replaces missing values
         values = term.locate(model.knots, {term.name: points}).interpolate(effects)
@@ -122,6 +127,29 @@ def _compute_effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect
         values=tuple(map(_round_values, values)),
         otherwise=_round_values(effects[-1]) if has_others else None,
     )
+
+
+def _holds_few_whole_numbers(model: AdditiveModel, term: Term) -> bool:
+    """Return whether a column's knots crowd around whole numbers, as those of a small count do."""
+    knots = term.knots(model.knots)
+    mass = np.maximum(model.mass[term.nodes][:KNOTS], _MIN_MASS)
+    nearest = knots.round()
+    is_whole = np.abs(knots - nearest) <= _WHOLE_TOLERANCE
+    numbers, knots_per_number = np.unique(nearest[is_whole], return_counts=True)
+    if np.count_nonzero(knots_per_number > 1) < _MIN_TIED_NUMBERS:
+        return False
+    # The commonest number alone could make up the share, so judge by the other rows.
+    is_commonest = is_whole & (nearest == numbers[knots_per_number.argmax()])
+    whole_share = mass[is_whole & ~is_commonest].sum() / mass[~is_commonest].sum()
+    return bool(whole_share >= _MIN_WHOLE_SHARE)
+
+
+def _list_whole_neighbours(points: Floats) -> Floats:
+    """Return the whole numbers next to sorted points, within their rounded range; the points if there is only one."""
+    neighbours = np.union1d(np.floor(points), np.ceil(points))
+    low, high = points[[0, -1]].round()
+    numbers: Floats = np.unique(neighbours.clip(low, high)) + 0.0  # adding 0 turns −0.0 into 0.0
+    return numbers if len(numbers) > 1 else points
 
 
 def _central_knots(model: AdditiveModel, term: Term) -> Floats:

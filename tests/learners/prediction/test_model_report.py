@@ -9,6 +9,7 @@ from dataclasses import replace
 from html import unescape
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import fedbucket
@@ -66,6 +67,26 @@ def test_curve_omits_a_tail_caused_by_noise(trained):
     (age,) = [effect for effect in list_effects(noisy_model) if effect.column == "age"]
     assert age.at[0] < 25
     assert 90 <= age.at[-1] < 150
+
+
+@pytest.mark.lengthy
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_only_a_count_is_drawn_at_whole_numbers(tmp_path, generator):
+    rows = 6000
+    columns = {
+        "children": generator.binomial(5, 0.4, rows),
+        "dose": generator.uniform(0, 4, rows),
+        "stars": generator.integers(2, 11, rows) / 2,
+        "cost": generator.exponential(1, rows) * (generator.random(rows) < 0.2),
+        "share": generator.normal(0.5, 1, rows).clip(0, 1),
+    }
+    died = generator.binomial(1, 0.1 + 0.1 * columns["children"])
+    pd.DataFrame(columns | {"died": died, "site": np.arange(rows) % 3}).to_csv(tmp_path / "rows.csv", index=False)
+    cli("new", tmp_path / "study", "--from", tmp_path / "rows.csv", "--site-column", "site", "--target", "died")
+    run = fedbucket.run(tmp_path / "study", out=tmp_path / "run", simulate=True, baselines=False, quiet=True)
+    points = {effect["column"]: effect["at"] for effect in run.summary["effects"]}
+    assert list(points["children"][:5]) == [0, 1, 2, 3, 4]
+    assert [name for name in columns if not np.mod(points[name], 1).any()] == ["children"]
 
 
 @pytest.mark.lengthy
