@@ -226,7 +226,7 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
 
     def show_progress(line: str) -> None:
         if not quiet:
-            print(line, file=sys.stderr)
+            print(f"{line}\n", end="", file=sys.stderr)  # one write, because several sites may share a terminal
 
     with wrap_user_errors():
         return Connection(Path(client), study, show_progress, RoundLines)

@@ -45,7 +45,7 @@ class RoundLines(StepLines):
         if not self._has_uploaded:
             self._report(_state_privacy(client, settings))
         self._has_uploaded = True
-        self._report(f"{round_label}: uploaded")
+        self._report(f"{round_label}: uploaded by {client.settings.id}")
 
     def unmasked(self, round_label: str) -> None:
         pass

@@ -88,7 +88,7 @@ def test_a_script_prints_its_privacy_once_and_a_line_per_round(tmp_path, capsys)
     finish(tmp_path, nn.Linear(3, 1))
     statement, *rounds = [line for line in capsys.readouterr().err.splitlines() if line.startswith("loop: ")]
     assert "ε = 4 (unit: one example, add-or-remove; δ = 1e-05)" in statement
-    assert rounds == ["loop: round 1/2: uploaded", "loop: round 2/2: uploaded"]
+    assert rounds == ["loop: round 1/2: uploaded by north", "loop: round 2/2: uploaded by north"]
 
 
 def test_a_draft_names_the_next_step(tmp_path, capsys):
