@@ -41,6 +41,7 @@ INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint 
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
+	@command -v fedbucket >/dev/null || echo "      before that, activate the environment: . $(BIN)/activate"
 
 console: $(VENV)/examples  ## the browser console of a local consortium, with one finished and one waiting study
 	$(INSTALL) --quiet --editable '.[console]'

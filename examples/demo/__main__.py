@@ -25,6 +25,8 @@ Twenty sites train one network on handwritten digits. Each of the 40 rounds is t
   4. next model  it writes the next model, which triggers the sites again
 
 The sites are artificial and small, with about 67 images each. Larger sites often do better alone.
+Each is scored on test images in its own mix of digits, so their held-out rows overlap.
+Each adds only a share of the noise: if secure aggregation fails, little protection remains.
 """
 # The report's description of how the data were divided among the sites.
 SPLIT = (
