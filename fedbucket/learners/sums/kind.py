@@ -219,7 +219,7 @@ class SumKind(ModelKind):
 
     def describe_rounds(self) -> str:
         rounds: dict[str, list[int]] = {}
-        for number, planned in enumerate(self.plan):
+        for number, planned in enumerate(self.plan, start=1):
             rounds.setdefault(self._name_purpose(planned.kind), []).append(number)
         phrases = [f"{purpose} ({ranges(numbers)})" for purpose, numbers in rounds.items()]
         return f"Rounds by purpose: {series(phrases)}."

@@ -53,7 +53,7 @@ def test_image_study_gives_a_model_a_report_and_predictions(encoders, tmp_path):
     assert south_metrics["pooled"]["accuracy"] > 0.9
     page = (out / "report.html").read_text()
     assert "Calibration" in page
-    assert "to centre the embeddings (0), to whiten them (1), to fit (2–7), to calibrate (8" in page
+    assert "to centre the embeddings (1), to whiten them (2), to fit (3–8), to calibrate (9" in page
     assert "held-out inputs are not counted here" in page
     predicted = run("predict", out, tmp_path / "new", "--keep", "class")
     rows = {row["image"]: row for row in read_rows(predicted)}
