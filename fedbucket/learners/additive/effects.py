@@ -178,12 +178,15 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     learned_low, learned_high = model.ranges[model.terms.index(term)]
     if is_hidden(learned_low, learned_high) and not getattr(term.column, "range", None):
         return np.array([0.0, ZERO_WIDTH])
-    if is_hidden(low, high):  # even the tails hold only zeros
+    knots = snap_to_zero(knots)  # the further knots in the bin of the zeros have no rows, and would draw a spike
+    plotted_knots = knots[(knots >= low) & (knots <= high)]
+    if not plotted_knots.any():  # even the tails hold only zeros
         low = learned_low
         high = learned_high
-    points: Floats = np.unique(knots.clip(low, high).clip(learned_low, learned_high))
+    clipped = knots.clip(low, high).clip(learned_low, learned_high)
+    points: Floats = np.unique(snap_to_zero(clipped))
     # If clipping has left a single point, plot all knots instead.
-    return points if len(points) > 1 else np.unique(knots)
+    return points if len(points) > 1 else np.unique(term.knots(model.knots))
 
 
 def _round_values(values: Floats) -> tuple[float, ...]:

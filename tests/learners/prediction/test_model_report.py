@@ -87,6 +87,14 @@ def test_only_a_count_is_drawn_at_whole_numbers(tmp_path, generator):
     points = {effect["column"]: effect["at"] for effect in run.summary["effects"]}
     assert list(points["children"][:5]) == [0, 1, 2, 3, 4]
     assert [name for name in columns if not np.mod(points[name], 1).any()] == ["children"]
+    assert points["cost"][0] == 0
+    assert points["cost"][1] > 1e-9  # no spike from the knots that crowd at 0
+
+
+@pytest.mark.lengthy
+def test_the_schedule_counts_rounds_from_one(trained):
+    first_round = re.search(r"Rounds by purpose: [^(]*\((\d+)", (trained() / "report.html").read_text())
+    assert first_round[1] == "1"
 
 
 @pytest.mark.lengthy
