@@ -207,7 +207,7 @@ def require_trainable_table(source: str | Path, table: Table) -> list[str]:
     fitness = assess(source, table)
     if fitness.problems:
         raise TaskError(escape_invisible("\n  ".join([f"{source} does not fit the agreed table:", *fitness.problems])))
-    return [escape_invisible(doubt) for doubt in fitness.doubts]
+    return [escape_invisible(notice.line) for notice in fitness.notices]
 
 
 def list_implausible(checked: Checked, table: Table, declared: FileFormat) -> Iterator[str]:

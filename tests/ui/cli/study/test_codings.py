@@ -126,7 +126,7 @@ def test_run_and_check_name_a_code_that_was_added_after_new(sites, model):
     own.assign(age=own.age.mask(own.index < 4, -9)).to_csv("lake.csv", index=False)
     advice = '`missing = ["-9"]`'
     printed = say(RUN)
-    assert "lake: 'age'" in printed
+    assert "lake: warning:" in printed
     assert printed.count(advice) == 1
     assert say("check study/clients/lake.toml").count(advice) == 1
 
