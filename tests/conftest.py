@@ -10,6 +10,7 @@ import socket
 import tempfile
 from collections import defaultdict
 from collections.abc import Generator
+from multiprocessing import forkserver
 
 import numpy as np
 import pytest
@@ -40,6 +41,26 @@ socket.getaddrinfo = resolve_all_but_metadata
 os.environ.pop("NO_GCE_CHECK", None)
 importlib.import_module("google.auth.compute_engine")
 os.environ["NO_GCE_CHECK"] = os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
+# All local runs of this process share one fork server, which preloads only what the first run needs. The workers of
+# every later run would import the rest again. Commands in child processes keep the product's own list.
+SHARED_PRELOADS = [
+    "dp_accounting.pld",
+    "pandas",
+    "scipy.special",
+    "fedbucket.tables.formats.arrow",
+    "fedbucket.learners.additive.kind",
+    "fedbucket.learners.regression.kind",
+    "fedbucket.learners.neural.site",
+]
+set_preloads = forkserver.set_forkserver_preload
+
+
+def set_preloads_of_all_runs(modules, **options):
+    set_preloads([*SHARED_PRELOADS, *modules], **options)
+
+
+forkserver.set_forkserver_preload = set_preloads_of_all_runs
 
 # Clients report their health, and members index their ledgers, in this folder. Tests must not fill the user's own.
 _STATE_HOME = tempfile.mkdtemp(prefix="fedbucket-state-")
