@@ -205,7 +205,7 @@ def _read_security(settings: DaskSettings, folder: Path) -> Security:
     for file in files.values():
         if not Path(file).is_file():
             raise ClusterError(f"{file}: no such file, but [dask] in client.toml names it")
-    return EofTolerantSecurity(require_encryption=True, **files)
+    return EofTolerantSecurity(require_encryption=True, **files)  # type: ignore[no-untyped-call]
 
 
 @contextmanager
@@ -233,7 +233,7 @@ def _start_workers(settings: DaskSettings, scratch: Path) -> Iterator[LocalClust
             processes=True,
             worker_class=RestoringNanny,
             memory_limit=0,  # no limit
-            security=EofTolerantSecurity.temporary(),
+            security=EofTolerantSecurity.temporary(),  # type: ignore[no-untyped-call]
             host=_LOOPBACK,
             dashboard_address=None,
             # The scheduler's HTTP server listens even without a dashboard. Give it a free loopback port.

@@ -16,10 +16,10 @@ class EofTolerantSecurity(Security):
     """
 
     def get_connection_args(self, role: str) -> dict[str, Any]:
-        return _tolerate_eof(super().get_connection_args(role))
+        return _tolerate_eof(super().get_connection_args(role))  # type: ignore[no-untyped-call]
 
     def get_listen_args(self, role: str) -> dict[str, Any]:
-        return _tolerate_eof(super().get_listen_args(role))
+        return _tolerate_eof(super().get_listen_args(role))  # type: ignore[no-untyped-call]
 
 
 def _tolerate_eof(arguments: dict[str, Any]) -> dict[str, Any]:
