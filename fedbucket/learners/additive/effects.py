@@ -27,7 +27,7 @@ _MIN_MASS = 1e-9  # above 0, so that the knots' ranks increase strictly
 _COLLAPSED_WIDTH = 1e-6  # a plotted range has collapsed if the fences leave at most this share of its width
 _WHOLE_TOLERANCE = 0.2  # noise moves a knot up to about this far from the whole number that it stands for
 _MIN_WHOLE_SHARE = 0.9  # of the rows, at such knots; a continuous column has about 0.4
-_MIN_TIED_NUMBERS = 2  # a continuous amount, too, has several knots at 0
+_MIN_TIED_NUMBERS = 3  # a continuous ratio, too, can have several knots at 0 and around 1
 
 
 def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Effect]:

@@ -79,6 +79,7 @@ def test_only_a_count_is_drawn_at_whole_numbers(tmp_path, generator):
         "stars": generator.integers(2, 11, rows) / 2,
         "cost": generator.exponential(1, rows) * (generator.random(rows) < 0.2),
         "share": generator.normal(0.5, 1, rows).clip(0, 1),
+        "ratio": generator.normal(1, 0.07, rows) * (generator.random(rows) < 0.4),
     }
     died = generator.binomial(1, 0.1 + 0.1 * columns["children"])
     pd.DataFrame(columns | {"died": died, "site": np.arange(rows) % 3}).to_csv(tmp_path / "rows.csv", index=False)
