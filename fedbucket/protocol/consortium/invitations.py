@@ -11,11 +11,14 @@ from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import Field, JsonValue
 
+from fedbucket._version import __version__
+from fedbucket.protocol import strict_json
 from fedbucket.protocol.consortium.records import MemberEntry, Signature
 from fedbucket.protocol.documents import Document, Message, sha256
 from fedbucket.protocol.errors import InvalidDocument
 from fedbucket.protocol.settings import Guarantee, Privacy, Table
 from fedbucket.protocol.settings.fields import ConsortiumName, Sha256, StoreUrl
+from fedbucket.protocol.settings.releases import required_version_for_sections
 
 Endpoint = Annotated[str, Field(pattern=r"^https?://[A-Za-z0-9._~:/\[\]-]+$")]  # no user, password or query
 Region = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")]
@@ -52,6 +55,13 @@ class Invitation(Message):
         if isinstance(self.privacy, Guarantee):
             return self.privacy
         return None
+
+    @property
+    def required_version(self) -> str:
+        """The oldest version of fedbucket that can read the invitation."""
+        content = json.loads(self.to_bytes())
+        sections = {name: content[name] for name in ("table", "privacy") if content.get(name)}
+        return required_version_for_sections(sections)
 
     def with_checksum(self) -> Self:
         """Return the invitation with the checksum of its content."""
@@ -90,7 +100,7 @@ def read_invitation(path: Path) -> Invitation:
     """Return the invitation in a file; raises InvalidDocument if it is damaged or another kind of file."""
     remedy = "Ask the coordinator for the file that `fedbucket invite` wrote. Nothing was changed"
     invitation, data = _read(path, Invitation, "an invitation", remedy)
-    if invitation.checksum != sha256(canonical_json_bytes(data, "checksum")):
+    if not _has_valid_checksum(data):
         raise InvalidDocument(f"{path}: the checksum does not match, so the invitation was damaged or edited. {remedy}")
     return invitation
 
@@ -106,6 +116,14 @@ def read_card(path: Path) -> Card:
     return card
 
 
+def _has_valid_checksum(data: bytes) -> bool:
+    try:
+        content = strict_json.loads(data)
+    except ValueError:
+        return False
+    return isinstance(content, dict) and content.get("checksum") == sha256(canonical_json_bytes(data, "checksum"))
+
+
 def _read(path: Path, kind: type[_Document], expected: str, remedy: str) -> tuple[_Document, bytes]:
     """Return the document in a file, and its bytes. `expected` and `remedy` go into the InvalidDocument error."""
     with path.open("rb") as file:
@@ -117,4 +135,6 @@ def _read(path: Path, kind: type[_Document], expected: str, remedy: str) -> tupl
     try:
         return kind.from_bytes(data, str(path)), data
     except InvalidDocument as error:
+        if _has_valid_checksum(data):
+            remedy = f"The file is intact, so it needs a newer fedbucket than {__version__}: upgrade, and rerun"
         raise InvalidDocument(f"{error}. {remedy}") from error

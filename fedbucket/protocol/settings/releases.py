@@ -118,6 +118,14 @@ def required_version(settings: FederationSettings, embedded_tables: Sequence[Tab
     return __version__
 
 
+def required_version_for_sections(sections: Mapping[str, Any]) -> str:
+    """Return the oldest version that can read some sections of a study's settings, given as JSON values by name."""
+    for release, schema in read_schemas().items():
+        if _satisfies(dict(sections), {"properties": schema["properties"]}, schema["$defs"]):
+            return release
+    return __version__
+
+
 def _satisfies(value: Any, schema: Schema | bool, definitions: Mapping[str, Schema]) -> bool:
     """Return whether a JSON value satisfies a JSON Schema. The schema True accepts any value, and False none."""
     if isinstance(schema, bool):

@@ -17,6 +17,7 @@ from fedbucket.protocol import shell, strict_json
 from fedbucket.protocol.consortium.invitations import Invitation
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings, read_federation, validate
+from fedbucket.protocol.settings.releases import read_schemas
 from fedbucket.protocol.stores import open_store
 from fedbucket.studies.members.membership import (
     create_consortium,
@@ -29,6 +30,9 @@ from fedbucket.studies.propose.disclosure import list_public_facts
 from fedbucket.studies.propose.start import describe_learned_columns
 from fedbucket.ui.cli.consortium.cloud_options import LIBRARIES, PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
 from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
+
+# The settings of [table] that `join` does not need, and that older versions would refuse.
+_STUDY_ONLY_SETTINGS = ("outcome_required", "pairs", "site_effects", "solver", "range_method")
 
 
 @click.command(name="invite")
@@ -116,6 +120,9 @@ def _print_instructions(out: Path, invitation: Invitation, uses_cloud: bool) -> 
     )
     if uses_cloud:
         click.echo("With --upload, a local TABLE is copied into the member's own cloud account.")
+    oldest_release, *_ = read_schemas()
+    if invitation.required_version != oldest_release:
+        click.echo(f"Tell them that this invitation needs fedbucket {invitation.required_version} or later.")
 
 
 def _deploy(root: Root, name: str, deployment: CloudOptions, finish_command: str) -> dict[str, Any] | None:
@@ -163,9 +170,9 @@ def _read_draft(path: Path, yes: bool) -> dict[str, Any]:
             click.confirm("Include this?", abort=True)
     draft = settings.model_dump(mode="json", include={"table", "privacy"})
     if settings.table is not None:
-        # `join` needs neither setting, and versions before 0.3.0 would refuse them.
-        draft["table"].pop("outcome_required", None)
-        if settings.table.holdout == "secret":
+        for name in _STUDY_ONLY_SETTINGS:
+            draft["table"].pop(name, None)
+        if settings.table.holdout == "secret":  # versions before 0.3.0 would refuse this value
             del draft["table"]["holdout"]
     return draft
 
