@@ -11,6 +11,7 @@ Each commit is installed into a temporary folder and run on this environment's l
 - `own-loop.zip`, `estimator.zip`, for 0.4.0: a custom-loop study and a pickled estimator, from `script_studies`;
 - `sampled-script.zip`, for 0.5.0: a script's study with sampled rounds, also from `script_studies`;
 - `self-tuning-finished.zip`, `self-tuning-unfinished.zip`, `deleted.zip`, for 0.6.0: further studies of scripts;
+- `scored-*.zip`, `absence-*.zip`, for 0.7.0: networks with a private score, and with a site that is skipped;
 - `package.zip`, for the commits in `RELEASES`: the package, with which `test_mixed_versions` runs an old party;
 - `surface.json`: the names in the public interface (see `surface`), and the digests of some settings files.
 
@@ -43,7 +44,14 @@ FIXTURES = Path(__file__).with_name("fixtures")
 TASK_COMMITS = ("2dafca3", "857a6ba")
 TABLE_COMMITS = tuple(table_studies.STUDIES)
 COMMITS = TASK_COMMITS + TABLE_COMMITS
-RELEASES = {"0.2.0": "92789b4a", "0.3.0": "a625a72c", "0.4.0": "26c7432b", "0.5.0": "85da0f4a", "0.6.0": "e24ba2ce"}
+RELEASES = {
+    "0.2.0": "92789b4a",
+    "0.3.0": "a625a72c",
+    "0.4.0": "26c7432b",
+    "0.5.0": "85da0f4a",
+    "0.6.0": "e24ba2ce",
+    "0.7.0": "af8bac87",
+}
 CLIENTS = ("hospital-a", "hospital-b", "hospital-c")
 ROUNDS = 3
 EPSILON = 4.0
@@ -306,6 +314,10 @@ def make_fixtures(commit, folder):
     if commit == RELEASES["0.6.0"]:
         record_script_studies(old, folder, out, names=("self-tuning-finished", "self-tuning-unfinished", "deleted"))
         texts.append((folder / "self-tuning-finished/study/federation.toml").read_text())
+    if commit == RELEASES["0.7.0"]:
+        for name in ("scored", "absence"):
+            record_script_studies(old, folder, out, names=(f"{name}-finished", f"{name}-unfinished"))
+            texts.append((folder / f"{name}-finished/study/federation.toml").read_text())
     if commit in RELEASES.values():
         write_package(old, out / "package.zip")
     surface["digests"] = dict(zip(old.digests(texts), texts, strict=True))

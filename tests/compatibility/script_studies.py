@@ -5,14 +5,17 @@
 """
 
 import json
+import os
 import pickle
 import sys
+import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import torch
 from click.testing import CliRunner
 
 import fedbucket
@@ -21,6 +24,8 @@ from fedbucket.exchange.settings import read_federation
 
 CLIENT_FILES = [Path(f"study/clients/site-{letter}.toml") for letter in "abc"]
 TUNED_ROUNDS = 5
+SCORED_ROUNDS = 20
+FEDAVG_ROUNDS = 8
 HERE = "file:///STUDY"  # stands for the working directory in a client.toml
 
 
@@ -50,9 +55,9 @@ def submit_gradients(round_):
     round_.submit_gradients(gradients, (np.ones((200, 3)),))
 
 
-def poll_clients(submit=submit_weights):
+def poll_clients(submit=submit_weights, files=CLIENT_FILES):
     """Let each client submit or unmask, and then let the parent act."""
-    for file in CLIENT_FILES:
+    for file in files:
         with suppress(TimeoutError, StopIteration):  # no round awaits this client's weights
             round_ = next(fedbucket.connect(file, quiet=True).rounds(timeout=0))
             submit(round_)
@@ -66,7 +71,8 @@ def start_study(settings):
         pins = f'parent = "{parent_url()}"\nsettings_sha256 = "{digest}"\n'
         # `state` is a top-level setting, so it goes first. The pins extend [[agreement]], the file's last section.
         file.write_text(f'state = "{state}"\n{file.read_text()}{pins}')
-        run_command("privacy", "open", file)
+        if "[budget]" in file.read_text():
+            run_command("privacy", "open", file)
     run_command("start", settings, "--parent", parent_url())
 
 
@@ -124,6 +130,64 @@ def write_deleted():
     relocate_clients(Path.cwd().as_uri(), HERE)
 
 
+def build_network():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(fedbucket.Standardize(2), torch.nn.Linear(2, 4), torch.nn.ReLU(), torch.nn.Linear(4, 2))
+
+
+def draw_examples(seed):
+    """Return inputs in two very different units, and labels that follow the first input."""
+    standard = torch.randn(1000, 2, generator=torch.Generator().manual_seed(seed))
+    return (standard + 5) * torch.tensor([200.0, 0.1]), (standard[:, 0] > 0).long()
+
+
+def train_network(round_):
+    round_.train(build_network(), draw_examples(0), torch.nn.CrossEntropyLoss())
+
+
+def train_and_score(round_):
+    round_.train(build_network(), draw_examples(0), torch.nn.CrossEntropyLoss(), held_out=draw_examples(1))
+
+
+def start_network(**options):
+    sizes = {file.stem: 1000 for file in CLIENT_FILES}
+    start_study(fedbucket.new_from_model("study", build_network(), sizes, secure_aggregation=False, **options))
+
+
+def write_scored(rounds):
+    """Write a private study with fitted scales, centred layers and scoring rounds, after this many rounds."""
+    start_network(rounds=SCORED_ROUNDS, private_score=True, share_metrics=True)
+    for _ in range(rounds):
+        poll_clients(train_and_score)
+    if rounds == SCORED_ROUNDS:
+        Path("printed.json").write_text(json.dumps(read_status()["private_score"]))
+    relocate_clients(Path.cwd().as_uri(), HERE)
+
+
+def read_status():
+    return json.loads(run_command("status", parent_url(), "--json"))
+
+
+def pass_deadline(round_):
+    opened_at = time.time() - read_federation(Path("study/federation.toml")).round.deadline - 60
+    os.utime(f"parent/study/public/models/{round_:06d}.safetensors", (opened_at, opened_at))
+    run_command("parent", "run", parent_url(), "--once")
+
+
+def write_absence(is_finished):
+    """Write a study by FedAvg. Its last site misses two deadlines, is skipped, and announces the last round."""
+    start_network(rounds=FEDAVG_ROUNDS, epsilon=None, local_epochs=1, quorum=2)
+    *present, absent = CLIENT_FILES
+    for round_ in range(FEDAVG_ROUNDS - 1):
+        poll_clients(train_network, present)
+        if round_ < 2:
+            pass_deadline(round_)
+    next(fedbucket.connect(absent, quiet=True).rounds(timeout=0))
+    if is_finished:
+        poll_clients(train_network)
+    relocate_clients(Path.cwd().as_uri(), HERE)
+
+
 def write_estimator():
     random = np.random.default_rng(0)
     inputs = pd.DataFrame({"dose": random.integers(5, 50, 1500), "route": random.choice(["oral", "injected"], 1500)})
@@ -147,5 +211,9 @@ if __name__ == "__main__":
         "self-tuning-finished": partial(write_self_tuning, TUNED_ROUNDS),
         "self-tuning-unfinished": partial(write_self_tuning, 3),
         "deleted": write_deleted,
+        "scored-finished": partial(write_scored, SCORED_ROUNDS),
+        "scored-unfinished": partial(write_scored, SCORED_ROUNDS - 6),
+        "absence-finished": partial(write_absence, is_finished=True),
+        "absence-unfinished": partial(write_absence, is_finished=False),
     }
     writers[sys.argv[1]]()

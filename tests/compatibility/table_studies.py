@@ -43,6 +43,7 @@ MODELS = {
     "classes": (("--target", "outcome", "--no-secure-aggregation"), 5),
     "glm-site-level": ((*GLM, "--input", "beds", "--input", "code", "--no-secure-aggregation"), 5),
     "validation-ranged": (("--target", "days", "--validate-column", "dose", "--no-secure-aggregation"), 1),
+    "sparse": (("--target", "outcome", "--no-secure-aggregation"), 1),
 }
 # Per study: the options of `statistics`, and the round in which the unfinished run is killed.
 COUNTING = {
@@ -63,6 +64,8 @@ RELEASE_0_4 = ("pairs", "glm", "glm-per-site-exact", "consortium")
 RELEASE_0_5 = ("amounts", "classes")
 # "glm-site-level" has `site_level`, `exact_codes` and the Cauchy prior, and "validation-ranged" has `version = 2`.
 RELEASE_0_6 = ("glm-site-level", "validation-ranged")
+# "sparse" has a column that is mostly 0, whose range is found by `range_method = 2`.
+RELEASE_0_7 = ("sparse",)
 # The studies that are recorded with each commit.
 STUDIES = {
     "d0f592f": EARLY_0_2,
@@ -71,6 +74,7 @@ STUDIES = {
     "26c7432b": RELEASE_0_4,
     "85da0f4a": RELEASE_0_5,
     "e24ba2ce": RELEASE_0_6,
+    "af8bac87": RELEASE_0_7,
 }
 CONSORTIUMS = ("consortium", "named-table")
 SCORE = 'link = "logit"\nintercept = -2.6\n[coefficients]\ndose = 0.11\nroute = { oral = -0.8, injected = 0 }\n'
@@ -134,7 +138,13 @@ def add_beds_and_codes():
         path.write_text("\n".join([f"beds,code,{header}", *extended]))
 
 
-ADDED_COLUMNS = {"encoder": add_notes, "glm-site-level": add_beds_and_codes}
+def make_doses_sparse():
+    """Set the doses below 40 to 0."""
+    for site in SITES:
+        replace_in(Path(f"{site}.csv"), r"^[123]?\d,", "0,")
+
+
+ADDED_COLUMNS = {"encoder": add_notes, "glm-site-level": add_beds_and_codes, "sparse": make_doses_sparse}
 
 
 def write_draft(name):
@@ -165,7 +175,7 @@ def write_draft(name):
 def adjust_draft(name):
     """Edit the settings that `new` wrote, to make the study short and its archive small and portable."""
     Path("study/local.toml").write_text("baselines = false\n")
-    if name in ("additive", "pairs", "amounts", "classes", "trees-exact", "encoder", *CONSORTIUMS):
+    if name in ("additive", "pairs", "amounts", "classes", "sparse", "trees-exact", "encoder", *CONSORTIUMS):
         replace_in(Path("study/federation.toml"), r"^rounds = \d+", "rounds = 3")
     if name == "pairs":  # with so few rows, "auto" would fit no pairs
         replace_in(Path("study/federation.toml"), r'^pairs = "auto"', "pairs = true")
@@ -175,7 +185,7 @@ def adjust_draft(name):
         replace_in(Path("study/federation.toml"), re.escape(str(Path.cwd())), "/proc/self/cwd")
     if name == "trees-exact":  # turn secure aggregation off, because masked histograms do not compress
         for path in Path("study").rglob("*.toml"):
-            replace_in(path, r"^(\[secure_aggregation\]|key = ).*$", "")
+            replace_in(path, r"^(\[secure_aggregation\]|key = |optional = ).*$", "")
 
 
 def parent_url():

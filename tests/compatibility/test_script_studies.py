@@ -7,18 +7,29 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 
+import fedbucket
+from fedbucket.protocol.attendance import read_turnout
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.stores import open_store
 from tests.compatibility.make_fixtures import open_fixture
 from tests.compatibility.script_studies import (
     CLIENT_FILES,
+    FEDAVG_ROUNDS,
     HERE,
+    SCORED_ROUNDS,
     TUNED_ROUNDS,
+    build_network,
+    draw_examples,
     parent_url,
     poll_clients,
+    read_status,
     relocate_clients,
     run_command,
     run_rounds,
     submit_gradients,
+    train_network,
 )
 
 
@@ -76,6 +87,60 @@ def test_self_tuning_resumes_and_verifies(tmp_path, monkeypatch, state, rounds_l
     ledger = json.loads(run_command("privacy", "ledger", CLIENT_FILES[0], "--json"))
     assert ledger["epsilon_spent"] == pytest.approx(4, abs=0.05)
     assert {path: path.read_bytes() for path in stored} == stored
+
+
+@pytest.mark.lengthy
+def test_scored_network_resumes_and_verifies(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    stored = unpack_study("af8bac87/scored-unfinished")
+
+    sites = [fedbucket.connect(file, quiet=True) for file in CLIENT_FILES]
+    model = build_network()
+    examples = draw_examples(0)
+    held_out = tuple(tensor[:200] for tensor in draw_examples(1))
+    loss = torch.nn.CrossEntropyLoss()
+    for _ in range(6):  # two rounds of training, and four of scoring
+        for site in sites:
+            next(site.rounds(timeout=0)).train(model, examples, loss, held_out=held_out)
+        run_command("parent", "run", parent_url(), "--once")
+
+    assert f"{SCORED_ROUNDS} rounds, 0 bad" in run_command("verify", parent_url())
+    assert read_status()["private_score"]["metrics"]["auc"]["value"] > 0.9
+    ledger = json.loads(run_command("privacy", "ledger", CLIENT_FILES[0], "--json"))
+    assert ledger["epsilon_spent"] == pytest.approx(4, abs=0.05)
+    assert {path: path.read_bytes() for path in stored} == stored
+
+
+def test_finished_network_has_the_same_score(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    unpack_study("af8bac87/scored-finished")
+    assert f"{SCORED_ROUNDS} rounds, 0 bad" in run_command("verify", parent_url())
+    metrics = read_status()["private_score"]["metrics"]
+    earlier = json.loads(Path("printed.json").read_text())["metrics"]
+    assert metrics["auc"] == pytest.approx(earlier["auc"])
+    assert metrics["predicted_over_observed"] == pytest.approx(earlier["predicted_over_observed"])
+
+
+@pytest.mark.lengthy
+def test_fedavg_waits_for_a_site_that_has_announced_its_return(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    stored = unpack_study("af8bac87/absence-unfinished")
+    *present, returning = CLIENT_FILES
+
+    poll_clients(train_network, present)
+    assert not read_status()["finished"]
+    poll_clients(train_network, [returning])
+
+    assert f"{FEDAVG_ROUNDS} rounds, 0 bad" in run_command("verify", parent_url())
+    assert {path: path.read_bytes() for path in stored} == stored
+
+
+def test_finished_study_keeps_its_turnout(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    unpack_study("af8bac87/absence-finished")
+    store = open_store(parent_url())
+    assert f"{FEDAVG_ROUNDS} rounds, 0 bad" in run_command("verify", parent_url())
+    assert read_turnout(store, read_settings(store, "study")) == {"site-c": (1, FEDAVG_ROUNDS)}
 
 
 def test_deleted_study_stays_deleted_and_charged(tmp_path, monkeypatch):
