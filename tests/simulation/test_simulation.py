@@ -14,9 +14,13 @@ from itertools import islice
 
 import pytest
 
-from tests.simulation import campaign
+from fedbucket.protocol.errors import LedgerError
+from tests.simulation import campaign, duties, laws
+from tests.simulation.choices import ReplayedChoices
 from tests.simulation.mutants import MUTANTS, Edit, Mutant, StaleMutant
 from tests.simulation.schedule import format_trace, run, shrink
+from tests.simulation.scheduler import Violation
+from tests.simulation.world import World
 
 SCHEDULES = 80  # about three seconds
 MASKED_SEED = 9  # a schedule with DP and secure aggregation, which draws the most randomness
@@ -108,6 +112,18 @@ def test_every_mutant_is_undone_afterwards():
         with mutant.applied():
             pass
     assert run(0).law is None
+
+
+def test_failed_command_of_an_operator_is_a_violation():
+    """Such an error must not end a campaign: it shows that a mutant has corrupted the ledger."""
+
+    def prune():
+        raise LedgerError("the chain is broken")
+
+    world = World(ReplayedChoices({}), 0, duties.check, laws.check_status)
+    world.act("an operator prunes", 1, prune)
+    with pytest.raises(Violation, match="the chain is broken"):
+        world.run()
 
 
 def test_stale_mutant_is_an_error():

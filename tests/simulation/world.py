@@ -26,6 +26,7 @@ from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
 from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.weights import layout
@@ -324,6 +325,8 @@ class World:
         def ended(task: Task, error: BaseException | None) -> None:
             self._pending_tasks -= 1
             self.note(task, error)
+            if isinstance(error, FedbucketError):  # as when pruning finds that a handler has corrupted the ledger
+                raise Violation("an operator's command succeeds", f"{task.name} raised {error!r}") from error
             if error is not None:
                 raise error
 
