@@ -5,10 +5,11 @@ The stand-in's state file plays the backend.
 
 import json
 import shutil
+import subprocess
 
 import pytest
 
-from fedbucket.deployment.cloud.terraform_recovery import recover_root
+from fedbucket.deployment.cloud.terraform_recovery import note_attempt, recover_root, update_baseline
 from fedbucket.deployment.cloud.terraform_root import Record, Root
 from fedbucket.protocol.errors import SettingsError
 from tests.infra.clouds import INVITE
@@ -16,12 +17,17 @@ from tests.infra.terraform_stand_in import UUID, read_root_files
 
 pytestmark = pytest.mark.lengthy
 
+RECORD = Record(cloud="gcp", side="parent", consortium="cardio")
 APPLY = f"{INVITE} --auto-approve"
 FAILING_ROOT = """# Without providers.
 variable "name" {}
 resource "terraform_data" "function" {
   triggers_replace = var.name
   provisioner "local-exec" { command = "test ${var.name} != refused" }
+}
+resource "terraform_data" "existing" {
+  count      = var.name == "drawn" ? 0 : 1
+  depends_on = [terraform_data.function]
 }
 """
 
@@ -153,19 +159,27 @@ def fail_to_apply(root, record):
         root.read_outputs("root_files")
 
 
-@pytest.mark.skipif(shutil.which("terraform") is None, reason="needs terraform")
-def test_recovery_from_the_state_of_the_real_terraform(tmp_path, monkeypatch):
+@pytest.fixture
+def real_roots(tmp_path, monkeypatch):
+    """Two empty roots that share a backend of the real Terraform."""
+    if shutil.which("terraform") is None:
+        pytest.skip("needs terraform")
     example = tmp_path / "infra/examples/parent-gcp/main.tf"
     example.parent.mkdir(parents=True)
     example.write_text(FAILING_ROOT)
     monkeypatch.setattr("fedbucket.deployment.cloud.terraform_root._INFRA", tmp_path / "infra")
     monkeypatch.setenv("CHECKPOINT_DISABLE", "1")
-    record = Record(cloud="gcp", side="parent", consortium="cardio")
     first = Root(tmp_path / "first")
     second = Root(tmp_path / "second")
     for root in (first, second):
         root.folder.mkdir()
         (root.folder / "backend.tf").write_text('terraform {\n backend "local" { path = "../state" }\n}\n')
+    return first, second
+
+
+def test_recovery_from_the_state_of_the_real_terraform(real_roots):
+    first, second = real_roots
+    record = RECORD
     assert recover_root(first, record, client=None, may_ask=False) == []
     fail_to_apply(first, record)
     assert not first.may_hold_storage()
@@ -188,3 +202,50 @@ def test_recovery_from_the_state_of_the_real_terraform(tmp_path, monkeypatch):
         assert recover_root(second, record, client=None, may_ask=False) == [], "a failed change reaches no colleague"
     second.apply(auto_approve=True)
     assert second.read_outputs("root_files") == [read_root_files(second.folder)]
+
+
+def recover(root):
+    """Return the names of the recovered files, and the warnings."""
+    notices = []
+    return recover_root(root, RECORD, client=None, may_ask=False, warn=notices.append), notices
+
+
+def fail_and_import(root):
+    fail_to_apply(root, RECORD)
+    note_attempt(root)
+    command = ["terraform", f"-chdir={root.folder}", "import", "terraform_data.existing[0]", "made-up"]
+    subprocess.run(command, check=True, capture_output=True)
+    assert root.read_all_outputs()["completed_files"]["value"] is None
+
+
+def test_import_after_a_first_apply_lets_only_its_folder_continue(real_roots):
+    first, second = real_roots
+    recover(first)
+    fail_and_import(first)
+    with pytest.raises(SettingsError, match="not applied"):
+        first.read_outputs("root_files")
+    with pytest.raises(SettingsError, match="Complete the apply"):
+        recover(second)
+
+    first.write(RECORD, {"name": "corrected"})
+    assert recover(first) == ([], [])
+    first.apply(auto_approve=True)
+    recover(second)
+    assert second.read_variables() == {"name": "corrected"}
+
+
+def test_import_spreads_no_failed_change(real_roots):
+    first, second = real_roots
+    recover(first)
+    first.write(RECORD, {"name": "drawn"})
+    first.apply(auto_approve=True)
+    update_baseline(first)
+    recover(second)
+    fail_and_import(first)
+
+    recovered, (warning,) = recover(second)
+    assert recovered == []
+    assert "may undo" in warning.line
+    fail_to_apply(first, RECORD)
+    recover(second)
+    assert second.read_variables() == {"name": "drawn"}

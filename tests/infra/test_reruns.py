@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import json
 import os
 import shlex
 import shutil
@@ -257,3 +258,17 @@ def test_an_unusable_tool_changes_nothing(parties, tmp_path, environment, remedy
         assert remedy in attempt(parties, party, line, **environment).output
     assert parties.files() == before
     assert not any("create" in call for call in parties.calls)
+
+
+@pytest.mark.usefixtures("fast_terraform")
+def test_each_command_is_repeated_after_an_import(parties):
+    """test_recovery.py shows that the real Terraform stores null."""
+    steps = [("parent", f"{INVITE} {GCP}"), ("lyon", f"{JOIN} {GCP} --budget 10"), ("parent", ADMIT)]
+    for party, line in steps:
+        assert attempt(parties, party, line, FAILS="apply").exit_code == 1
+        state = parties.terraform_root(party).folder / "stand-in.state"
+        unknown = {name: {"value": None} for name in ("completed_files", "card", "cards", "settings")}
+        state.write_text(json.dumps(json.loads(state.read_text()) | unknown))
+        assert "may undo" not in parties.run(party, line)
+    (cards,) = parties.terraform_root().read_outputs("cards")
+    assert list(cards) == ["lyon"]

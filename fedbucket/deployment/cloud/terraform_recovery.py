@@ -6,6 +6,7 @@ All contents are Base64 text, and None stands for a missing file.
 
 Terraform saves `root_files` even if the apply fails, so `completed_files` is preferred. Until that output exists, a
 folder recognises its own failed apply by its *attempts*: the digests of the inputs that it was about to apply.
+A `terraform import` after a failed apply erases `completed_files`. Nothing is then recovered until an apply succeeds.
 """
 
 import json
@@ -15,11 +16,12 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from fedbucket.deployment.cloud.terraform_root import Record, Root, format_json, with_operators
+from fedbucket.deployment.cloud.terraform_root import Record, Root, format_json, is_completion_lost, with_operators
 from fedbucket.files import replacing
 from fedbucket.protocol.consortium.records import read_members
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.stores import open_store
 
 _BASELINE = ".terraform/fedbucket-baseline.json"  # with Terraform's cache, because it must not travel to other folders
@@ -47,6 +49,7 @@ def recover_root(
     *,
     may_ask: bool,
     review_settings: Callable[[str], str] = lambda text: text,
+    warn: Callable[[Notice], None] = lambda _notice: None,
 ) -> list[str]:
     """Take over the inputs that were changed from another folder, and return their names.
 
@@ -56,6 +59,7 @@ def recover_root(
         client: the id that a site has given to `join`, if any.
         may_ask: whether Terraform may ask for the backend's settings.
         review_settings: gets a client.toml from the state before any input changes, and returns the text to write.
+        warn: called if the state cannot show whether this folder is up to date.
 
     Raises:
         SettingsError: the state cannot be read, or holds a deployment that this folder would damage.
@@ -74,6 +78,9 @@ def recover_root(
     stored = _read_stored_files(outputs)
     deployed = Record.from_bytes(b64decode(stored["inputs"][_RECORD]), "Terraform's state")
     _require_same_party(root, record, deployed, client, outputs)
+    if is_completion_lost(outputs):
+        _check_folder_after_import(root, stored["inputs"], baseline, warn)
+        return []
     baseline = _adopt_own_apply(root, stored, baseline)
     changes = _find_changes(root, _with_applier(stored), baseline)
     settings = changes.get(_SETTINGS)
@@ -102,9 +109,7 @@ def update_baseline(root: Root) -> None:
 
 def note_attempt(root: Root) -> None:
     """Note the folder's inputs before fedbucket or the user applies them, because that apply may fail."""
-    paths = [*root.folder.glob("*"), *root.folder.glob("cards/*.json"), *root.folder.glob("tasks/**/*")]
-    inputs = {path.relative_to(root.folder).as_posix(): _read_input(path) for path in paths}
-    _add_to_list(root.folder / _ATTEMPTS, [_digest_inputs(inputs)])
+    _add_to_list(root.folder / _ATTEMPTS, [_digest_folder(root)])
     _add_to_list(root.folder / _GRANTEES, [*root.read_cards(), *list_pending_revocations(root)])
 
 
@@ -127,9 +132,10 @@ def require_members_cards(root: Root, revoked: Collection[str]) -> None:
         return
     granted = set(outputs["cards"]["value"])
     cards = set(root.read_cards())
-    if granted == cards:
+    bucket = outputs["card"]["value"]["bucket"]  # null after an import, if no apply has created it yet
+    if granted == cards or bucket is None:
         return
-    member_list = read_members(open_store(outputs["card"]["value"]["bucket"]), record.consortium)
+    member_list = read_members(open_store(bucket), record.consortium)
     members = set(member_list.signing_keys) if member_list else set()
     problems = []
     for client in sorted((granted & members) - cards - set(revoked)):
@@ -156,10 +162,25 @@ def _read_state(root: Root, record: Record, *, is_new: bool, may_ask: bool) -> d
 
 def _read_stored_files(outputs: Mapping[str, Any]) -> dict[str, Any]:
     """Return "inputs", "own" and "operators" of the last successful apply or, if none is recorded, of the last one."""
-    if "completed_files" in outputs:
+    if "completed_files" in outputs and not is_completion_lost(outputs):
         return dict(json.loads(outputs["completed_files"]["value"]))
     operators = outputs.get("operators", {}).get("value", [])
     return {**outputs["root_files"]["value"], "operators": operators}
+
+
+def _check_folder_after_import(
+    root: Root, inputs: Mapping[str, str], baseline: Mapping[str, str], warn: Callable[[Notice], None]
+) -> None:
+    """If the failed apply's `inputs` came from another folder, refuse a new folder, and warn any other."""
+    own_digests = [_digest_folder(root), *_read_list(root.folder / _ATTEMPTS)]
+    if _digest_inputs(inputs) in own_digests:
+        return
+    cause = "After a failed apply and an import in another folder, Terraform's state does not show what was deployed."
+    remedy = "Complete the apply in that folder first."
+    if not baseline:
+        if_lost = 'If it is lost, see "Recover a deployment" in docs/reference/deployment.md'
+        raise SettingsError(str(root.folder), [f"cannot be recovered. {cause} {remedy} {if_lost}"])
+    warn(Notice("cloud-setup", "This folder may undo a colleague's changes.", cause, remedy))
 
 
 def _with_applier(stored: Mapping[str, Any]) -> dict[str, str]:
@@ -196,8 +217,9 @@ def _require_same_party(
     is_same = (deployed.cloud, deployed.side, deployed.consortium) == (record.cloud, record.side, record.consortium)
     if deployed.side == "client":
         card = outputs.get("cards", {}).get("value", {}).get(deployed.consortium)
-        party = card["client"] if card else "a site"
-        if card and client not in (None, party):
+        site = card["client"] if card else None  # an import may have stored null
+        party = site or "a site"
+        if site and client not in (None, site):
             is_same = False
     if not is_same:
         problem = f"its backend holds the deployment of {party} in {deployed.consortium} ({deployed.cloud})"
@@ -249,6 +271,11 @@ def _advance_baseline(root: Root, stored: Mapping[str, Any], recovered: Collecti
             advanced[name] = content
     _write_baseline(root, advanced)
     (root.folder / _ATTEMPTS).unlink(missing_ok=True)  # from now on, the same inputs would be a colleague's
+
+
+def _digest_folder(root: Root) -> str:
+    paths = [*root.folder.glob("*"), *root.folder.glob("cards/*.json"), *root.folder.glob("tasks/**/*")]
+    return _digest_inputs({path.relative_to(root.folder).as_posix(): _read_input(path) for path in paths})
 
 
 def _digest_inputs(files: Mapping[str, str | None]) -> str:

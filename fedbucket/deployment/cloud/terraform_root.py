@@ -250,8 +250,14 @@ class Root:
         return SettingsError(str(self.folder), [f"is not applied yet: run `{' && '.join(self.list_commands())}`"])
 
     def read_all_outputs(self) -> dict[str, Any]:
-        """Return the outputs of the last apply, each with its "value"; empty if there was none."""
-        return dict(json.loads(self._run("output", "-json", capture=True)))
+        """Return the outputs of the last apply, each with its "value"; empty if there was none.
+
+        `terraform import` stores null for every value that it cannot know. Such outputs are left out, except
+        `completed_files`, for `is_completion_lost`.
+        """
+        outputs = json.loads(self._run("output", "-json", capture=True))
+        unknown = {name for name, output in outputs.items() if output["value"] is None} - {"completed_files"}
+        return {name: output for name, output in outputs.items() if name not in unknown}
 
     def _card_path(self, name: str) -> Path:
         return self.folder / "cards" / f"{name}.json"
@@ -270,10 +276,17 @@ class Root:
         return process.stdout or ""
 
 
+def is_completion_lost(outputs: Mapping[str, Any]) -> bool:
+    """Return whether an import after a failed apply has erased the state's record of the last successful apply."""
+    return "completed_files" in outputs and outputs["completed_files"]["value"] is None
+
+
 def has_apply_failed(outputs: Mapping[str, Any]) -> bool:
     """Return whether the state's outputs show that its latest inputs were never applied completely."""
     if "completed_files" not in outputs:
         return "records_completion" in outputs
+    if is_completion_lost(outputs):
+        return True
     completed = json.loads(outputs["completed_files"]["value"])
     return bool(completed["inputs"] != outputs["root_files"]["value"]["inputs"])
 

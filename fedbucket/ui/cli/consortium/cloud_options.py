@@ -203,7 +203,9 @@ class CloudOptions:
             return
         review = partial(cloud_budget.review_recovered_budget, root, self.client_file, may_ask=self.asks)
         try:
-            recovered = recover_root(root, record, self.site, may_ask=self.applies, review_settings=review)
+            recovered = recover_root(
+                root, record, self.site, may_ask=self.applies, review_settings=review, warn=echo_notice
+            )
         except SettingsError as error:
             if self.applies:
                 raise
