@@ -277,6 +277,10 @@ class Retained(AccessDenied):
     """A retention policy or a hold protects the object, whatever the caller's permissions."""
 
 
+class Held(Retained):
+    """A hold protects the object. Unlike a retention policy, it says nothing about other objects."""
+
+
 class AlreadyExists(StoreError):
     """The key is taken; nothing was written."""
 

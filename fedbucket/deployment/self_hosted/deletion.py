@@ -88,8 +88,7 @@ def plan_client_deletion(state: Store, federation: str) -> DeletionPlan:
 def delete_from_parent(store: PrunableStore, plan: DeletionPlan) -> None:
     """Remove the plan's objects with all versions. The deletion is recorded once the first object is gone."""
     if plan.removed:
-        newest = max(plan.removed, key=lambda info: info.created)
-        erasure.remove_first(store, newest, plan.versions)
+        erasure.remove_newest_unheld(store, plan.removed, plan.versions)
     _record_deletion(store, plan.federation)
     erasure.erase_objects(store, [info.key for info in plan.removed], plan.prefixes, plan.is_removable)
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 
-from fedbucket.protocol.errors import AccessDenied, Retained, StoreError
+from fedbucket.protocol.errors import AccessDenied, Held, Retained, StoreError
 from fedbucket.protocol.stores import ObjectInfo, PrunableStore, Store
 from fedbucket.protocol.stores.cloud import CloudStore, StoredVersion
 from fedbucket.wording import count
@@ -16,6 +16,18 @@ def list_erasable(store: Store, prefixes: Sequence[str], is_removable: Callable[
         return []
     versions = [version for prefix in prefixes for version in store.list_stored_versions(prefix)]
     return [version for version in versions if is_removable(version.key)]
+
+
+def remove_newest_unheld(
+    store: PrunableStore, objects: Sequence[ObjectInfo], versions: Sequence[StoredVersion]
+) -> None:
+    """Remove the newest of one or more objects that is not on hold; raises Retained if nothing could be removed."""
+    *newer, oldest = sorted(objects, key=lambda info: info.created, reverse=True)
+    for info in newer:
+        with suppress(Held):
+            remove_first(store, info, versions)
+            return
+    remove_first(store, oldest, versions)
 
 
 def remove_first(store: PrunableStore, newest: ObjectInfo, versions: Sequence[StoredVersion]) -> None:
@@ -32,6 +44,8 @@ def remove_first(store: PrunableStore, newest: ObjectInfo, versions: Sequence[St
             if version.key == newest.key and version.is_current:
                 _erase_if_permitted(store, version)  # S3's Object Lock allows a removal that only hides the object
         store.remove(newest.key)
+    except Held as error:
+        raise Held(f"{error}. Rerun once that is lifted. This run deleted nothing") from error
     except Retained as error:
         period = _describe_retention(store, newest)
         remedy = "Rerun once that has ended or is lifted. Nothing was deleted from this bucket"

@@ -31,6 +31,7 @@ from fedbucket.protocol.stores.parts import PART, Ranged, Upload
 from fedbucket.protocol.stores.retries import (
     CONNECT,
     NO_RESPONSE,
+    OBJECT_HOLD,
     READ,
     REMEDIES,
     RETENTIONS,
@@ -45,6 +46,7 @@ _NO_RETRY: dict[str, Any] = {"retry": None, "timeout": (CONNECT, READ)}  # `Clou
 _CONNECTION_ERRORS = (HTTPError, OSError, TransportError, DataCorruption)
 _DAY = 24 * 3600  # seconds
 _UPLOAD_INCOMPLETE = 308  # the HTTP status of a resumable upload that expects more bytes
+_ACTIVE_HOLD = re.compile(rb"is under active [\w-]+ hold")  # "Temporary" or "Event-Based"
 _PUBSUB_URL = "https://pubsub.googleapis.com/v1"
 _LISTING_FIELDS = "items(name,size,generation,timeCreated),prefixes,nextPageToken"
 
@@ -230,6 +232,8 @@ def _error_code(error: Exception, response: Any) -> str:
     if isinstance(error, RefreshError) and _first_argument(error).startswith(("invalid_grant", "Reauthentication")):
         return "ExpiredLogin"  # a person's gcloud login has expired
     if response is not None and response.status_code == HTTPStatus.FORBIDDEN:
+        if _ACTIVE_HOLD.search(response.content):  # its reason can be "forbidden", as for a missing permission
+            return OBJECT_HOLD
         for code in (*REMEDIES, *RETENTIONS):  # the codes for which fedbucket has advice, such as "accountDisabled"
             if f'"{code}"'.encode() in response.content:
                 return code

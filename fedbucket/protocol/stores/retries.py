@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol import shell
-from fedbucket.protocol.errors import AccessDenied, NotFound, Refused, Retained, StoreError, StoreUnavailable
+from fedbucket.protocol.errors import AccessDenied, Held, NotFound, Refused, Retained, StoreError, StoreUnavailable
 
 CONNECT = 10.0  # the timeout for connecting, in seconds
 READ = 60.0  # the timeout between two bytes of a response, in seconds
@@ -44,11 +44,13 @@ REMEDIES: Mapping[str, str] = {
 """The explanation and remedy for each cloud error code that no permission would fix."""
 
 OBJECT_LOCK = "ObjectLocked"  # the S3 backend's code for any refusal by Object Lock
+OBJECT_HOLD = "objectUnderActiveHold"
+_LEGAL_HOLD = "BlobImmutableDueToLegalHold"
 RETENTIONS: Mapping[str, str] = {
     "retentionPolicyNotMet": "the bucket's retention policy",
-    "objectUnderActiveHold": "an object hold",
+    OBJECT_HOLD: "an object hold",
     "BlobImmutableDueToPolicy": "the container's time-based retention policy (immutability policy)",
-    "BlobImmutableDueToLegalHold": "a legal hold",
+    _LEGAL_HOLD: "a legal hold",
     OBJECT_LOCK: "a retention period or legal hold of Object Lock",
 }
 """What protects an object, for each error code with which a cloud refuses to delete it."""
@@ -108,7 +110,8 @@ def to_store_error(
         remedy = f"run `{fault.login}`, or give this machine an identity with the IAM permissions"
         return StoreError(f"{subject}: found no credentials: {remedy}")
     if fault.code in RETENTIONS:
-        return Retained(f"{subject}: is protected by {RETENTIONS[fault.code]}")
+        error_class = Held if fault.code in (OBJECT_HOLD, _LEGAL_HOLD) else Retained
+        return error_class(f"{subject}: is protected by {RETENTIONS[fault.code]}")
     if fault.code in REMEDIES:
         return StoreError(f"{subject}: {REMEDIES[fault.code]}")
 

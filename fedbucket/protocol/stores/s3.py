@@ -178,6 +178,23 @@ class S3Store(CloudStore):
         self._client.delete_object(Bucket=self._bucket, Key=name)
 
     def _list_stored_versions(self, prefix: str) -> Sequence[StoredVersion]:
+        try:
+            return self._list_versions_and_markers(prefix)
+        except ClientError as error:
+            if _status(error) != HTTPStatus.NOT_IMPLEMENTED or self._reports_versioning():
+                raise
+            return []  # the store has no versions, as with Cloudflare R2
+
+    def _reports_versioning(self) -> bool:
+        """Return whether the bucket says that it has, or once had, versioning."""
+        try:
+            return self._client.get_bucket_versioning(Bucket=self._bucket).get("Status") in ("Enabled", "Suspended")
+        except ClientError as error:
+            if _status(error) not in (HTTPStatus.NOT_IMPLEMENTED, HTTPStatus.FORBIDDEN):
+                raise
+            return False
+
+    def _list_versions_and_markers(self, prefix: str) -> Sequence[StoredVersion]:
         versions = []
         markers = []
         for page in self._client.get_paginator("list_object_versions").paginate(Bucket=self._bucket, Prefix=prefix):

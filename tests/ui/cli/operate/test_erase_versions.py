@@ -7,7 +7,7 @@ import json
 import secrets
 import shutil
 from datetime import UTC, datetime, timedelta
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, unquote, urlsplit
 
 import boto3
 import numpy as np
@@ -141,6 +141,45 @@ def test_a_retention_policy_is_named(tmp_path, cloud, refusal):
         proxy.rule = lambda request: refusal if request.method == "DELETE" else None
         assert "retention policy" in parties.parent(DELETE, status=1)
         assert not is_deleted(parties.store, "solo")
+
+
+@pytest.mark.parametrize(
+    ("reason", "held_round"),
+    [('"objectUnderActiveHold"', 1), ("is under active Temporary hold", 1), ("is under active Event-Based hold", 2)],
+)
+def test_a_hold_in_cloud_storage_keeps_only_its_object(tmp_path, reason, held_round):
+    """The update of round 2 is the study's newest object."""
+    with bucket_behind_proxy("gcs") as proxy:
+        parties = end_study(tmp_path, proxy.url)
+        for round_ in (1, 2):
+            parties.store.create(str(keys.Answer("solo", "hill", round_)), b"weights")
+        held = str(keys.Answer("solo", "hill", held_round))
+        refusal = (403, reason)
+        proxy.rule = lambda request: refusal if request.method == "DELETE" and held in unquote(request.path) else None
+        for _ in range(2):
+            printed = parties.parent(DELETE, status=1)
+            assert "an object hold" in printed
+            assert "IAM" not in printed
+        assert [info.key for info in parties.store.list("solo/") if info.key.endswith(".safetensors")] == [held]
+
+
+@pytest.mark.parametrize("unimplemented", ["?versions", "?version"], ids=["the listing", "also the setting"])
+def test_a_store_without_versions_deletes_completely(tmp_path, unimplemented):
+    with bucket_behind_proxy("s3") as proxy:
+        parties = end_study(tmp_path, proxy.url)
+        proxy.rule = lambda request: (501, "NotImplemented") if unimplemented in request.path else None
+        parties.parent(DELETE)
+        assert list(parties.store.list(keys.models("solo"))) == []
+        assert "incomplete" not in parties.parent("status --study solo")
+
+
+def test_versions_that_cannot_be_listed_are_reported(tmp_path):
+    with bucket_behind_proxy("s3") as proxy:
+        client = boto3.Session().client("s3")
+        client.put_bucket_versioning(Bucket=urlsplit(proxy.url).netloc, VersioningConfiguration={"Status": "Enabled"})
+        parties = end_study(tmp_path, proxy.url)
+        proxy.rule = lambda request: (501, "NotImplemented") if "?versions" in request.path else None
+        assert "old versions may remain" in parties.parent(DELETE, status=1)
 
 
 OLD_VERSION = {
