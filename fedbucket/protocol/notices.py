@@ -76,6 +76,7 @@ WarningCode = Literal[
     "in-memory",
     "old-party",
     "silent-party",
+    "former-site",
     "cloud-setup",
     "missed-round",
     "unused-update",

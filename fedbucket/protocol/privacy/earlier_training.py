@@ -102,11 +102,16 @@ def trace_origins(store: Store, settings: FederationSettings, origin: Origin | N
     """Follow `origin` through final and initial models. Return None if the study's statement needs no caveat."""
     if not settings.uses_dp or settings.uses_sums:
         return None
+    return follow_origins(store, settings.name, origin)
+
+
+def follow_origins(store: Store, federation: str, origin: Origin | None) -> EarlierTraining | None:
+    """Return the earlier training of any study, with or without privacy; None if it starts from a task's weights."""
     studies = []
     without_dp = []
     unknown_source: str | None = _UNRECORDED
     has_file = False
-    visited = {settings.name}
+    visited = {federation}
     while origin is not None and len(visited) <= _MAX_ORIGINS:
         study = origin.study
         if origin.source == "file":

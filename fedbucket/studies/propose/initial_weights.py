@@ -1,5 +1,6 @@
 """Continue a study from an earlier study's final model, and find out where a study's weights come from."""
 
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,17 +10,26 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.tasks.training_plan import add_training_plan
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import Origin
+from fedbucket.protocol.consortium.records import Opening
 from fedbucket.protocol.deletions import require_not_deleted
 from fedbucket.protocol.documents import find, sha256
-from fedbucket.protocol.errors import DifferentContent, InvalidTensorFile, NotFound, RunStopped, SettingsError
+from fedbucket.protocol.errors import (
+    DifferentContent,
+    InvalidDocument,
+    InvalidTensorFile,
+    NotFound,
+    RunStopped,
+    SettingsError,
+)
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.privacy.earlier_training import trace_origins, warn_of_earlier_training
-from fedbucket.protocol.public import BASE
+from fedbucket.protocol.privacy.earlier_training import follow_origins, trace_origins, warn_of_earlier_training
+from fedbucket.protocol.public import BASE, read_settings
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.preparation import PreparedStudy
+from fedbucket.wording import series
 
 
 def continue_training(store: Store, prepared: PreparedStudy) -> tuple[PreparedStudy, Origin]:
@@ -52,7 +62,7 @@ def continue_training(store: Store, prepared: PreparedStudy) -> tuple[PreparedSt
     weights = {name: final_weights[name] for name in layout.load(prepared.model)}
     model = layout.dump(weights, add_training_plan(settings, weights, layout.layout_of(prepared.model).metadata))
     origin = Origin(source="final", study=earlier.name)
-    notices = warn_of_earlier_training(trace_origins(store, settings, origin))
+    notices = warn_of_trained_weights(store, settings, origin)
     return replace(prepared, model=model).with_notices(notices), origin
 
 
@@ -94,11 +104,41 @@ def find_file_origin(store: Store, settings: FederationSettings, file: Path) -> 
 
 def list_origin_notices(store: Store, prepared: PreparedStudy, origin: Origin | None) -> list[Notice]:
     """Return the notices on the weights that `find_origin` has described."""
-    notices = warn_of_earlier_training(trace_origins(store, prepared.settings, origin))
+    notices = warn_of_trained_weights(store, prepared.settings, origin)
     if origin is None or origin.source in ("task", "file") or prepared.derivation is None:
         return notices
     hint = f"To start from the final model of {prepared.derivation.earlier.name}, use --continue."
     return [Notice("proposed-setting", hint), *notices]
+
+
+def warn_of_trained_weights(store: Store, settings: FederationSettings, origin: Origin | None) -> list[Notice]:
+    """Warn of what the initial weights leave of the guarantee, and of the former sites whose data have trained them."""
+    notices = warn_of_earlier_training(trace_origins(store, settings, origin))
+    earlier_training = follow_origins(store, settings.name, origin)
+    if earlier_training is None:
+        return notices
+    former_sites: set[str] = set()
+    for study in earlier_training.studies:
+        with suppress(InvalidDocument, NotFound, SettingsError):  # the chain ends at unreadable records
+            former_sites.update(_list_contributors(store, study))
+    former_sites.difference_update(settings.roster)
+    if not former_sites:
+        return notices
+    warning = Notice(
+        "former-site",
+        f"The initial weights were trained on the data of {series(sorted(former_sites))}, which this study leaves out.",
+        detail="The new model keeps what those weights have learned.",
+        remedy="If those data must no longer be used, propose the study from untrained weights, without --continue.",
+    )
+    return [*notices, warning]
+
+
+def _list_contributors(store: Store, study: str) -> list[str]:
+    """Return the sites with which a study started."""
+    opening = find(store, str(keys.Opening(study)), Opening) if keys.consortium_of(study) else None
+    if opening is not None:
+        return list(opening.ready)
+    return list(read_settings(store, study).roster)
 
 
 def _read_trained_model(store: Store, study: FederationSettings) -> bytes:

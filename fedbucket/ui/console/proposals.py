@@ -8,7 +8,7 @@ from flask import request
 from fedbucket.protocol.consortium.records import list_studies
 from fedbucket.protocol.errors import ConsentRefused, RequestError, SettingsError
 from fedbucket.protocol.keys import consortium_of
-from fedbucket.protocol.privacy.earlier_training import trace_origins, warn_of_earlier_training
+from fedbucket.protocol.privacy.earlier_training import trace_origins
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 from fedbucket.studies.approve.review_summary import summarize_study
@@ -19,7 +19,7 @@ from fedbucket.studies.monitor.spending import TableSpending, sum_spending
 from fedbucket.studies.propose import proposing
 from fedbucket.studies.propose import start as starting
 from fedbucket.studies.propose.changes import SettingChange, parse_value
-from fedbucket.studies.propose.initial_weights import find_origin
+from fedbucket.studies.propose.initial_weights import find_origin, warn_of_trained_weights
 from fedbucket.studies.propose.preparation import PreparedStudy
 from fedbucket.ui.console.pages import current_party, read_field, render, render_notice, require_shown
 from fedbucket.ui.console.surveys import survey_bucket
@@ -120,7 +120,7 @@ def render_preview(
     notes = [*prepared.notes, starting.describe_absences(settings)]
     origin = find_origin(store, prepared)
     earlier_training = trace_origins(store, settings, origin)
-    prepared = prepared.with_notices(warn_of_earlier_training(earlier_training))
+    prepared = prepared.with_notices(warn_of_trained_weights(store, settings, origin))
     if origin is not None:
         notes.append(f"Training starts from {origin.in_words}.")
     return render(

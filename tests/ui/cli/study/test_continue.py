@@ -1,6 +1,7 @@
 """`start --from --continue`, and what `start` and the review say about a study's initial weights."""
 
 import shutil
+from contextlib import chdir
 from pathlib import Path
 
 import numpy as np
@@ -9,7 +10,7 @@ import pytest
 import fedbucket
 from fedbucket.protocol import keys
 from fedbucket.protocol.weights import layout
-from tests.support.studies.named_tables import Network
+from tests.support.studies.named_tables import Network, write_table
 
 pytestmark = pytest.mark.lengthy
 
@@ -64,6 +65,23 @@ def test_only_continue_takes_the_final_weights(network, train):
     np.testing.assert_array_equal(layout.load(continued)["coef"], final["coef"])
     assert layout.layout_of(continued).metadata == {**layout.layout_of(restarted).metadata, "federation": "one.longer"}
     assert "from the final model of one.net" in start(network, "--from longer --name third")
+
+
+def test_weights_of_a_former_member_get_a_warning(network):
+    train_script(network)
+    warning = "trained on the data of hill, which this study leaves out"
+    assert warning not in start(network, "--from net --name same --continue")
+    fedbucket.connect("client.toml", "net").final_model().save("saved.safetensors")
+    Path("vale").mkdir()
+    with chdir("vale"):
+        write_table("rows.csv", 500)
+        network.run("join ../one.invitation.json --id vale --data rows.csv --budget 20")
+    network.run(f"admit vale/vale.card.json --remove hill --yes --parent {network.url}")
+
+    assert warning in start(network, "--from net --name longer --continue")
+    assert warning in start(network, "--from longer --name inherited")
+    assert warning in start(network, "net/federation.toml --purpose Try --name loaded --init saved.safetensors")
+    assert warning not in start(network, "--from net --name fresh")
 
 
 def test_continue_needs_trained_weights(network):
