@@ -22,7 +22,7 @@ LOWEST_TESTS := tests/tables/sql/test_command.py tests/ui/notebook/test_new.py t
 	tests/protocol/stores/test_credentials.py tests/protocol/stores/test_s3.py tests/ui/console/test_guards.py \
 	tests/learners/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py
 TOOLS := .cache/tools
-PROGRAMS := terraform=1.15.5 tflint minio-server minio-client actionlint shellcheck postgresql=18 \
+PROGRAMS := terraform=1.15.5 tflint minio-server minio-client seaweedfs=4.18 nginx actionlint shellcheck postgresql=18 \
 	terraform-provider-google=7.33.0 terraform-provider-azurerm=4.74.0 terraform-provider-azuread=3.8.0 \
 	terraform-provider-time=0.14.0 terraform-provider-random=3.9.0
 WITH_TOOLS = PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH"
@@ -37,7 +37,7 @@ SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --outpu
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation lowest newest windows test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help help-all
+.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation lowest newest windows test-all fuzz soak conformance typed azurite requirements sbom lint lint-platforms site links breast-cancer loans cnn images lora-text pretrained clean help help-all
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -78,18 +78,18 @@ test: $(VENV)/dev azurite  ## the quick tests: run them before every commit; ARE
 
 # One more process than cores, because many of these tests wait for a server or a timeout.
 test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
-	$(PYTEST) -n $$(($(WORKERS) + 1)) -m "lengthy and not slow" $(AREA:%=tests/%)
+	$(PYTEST) -n $$(($(WORKERS) + 1)) --durations 50 -m "lengthy and not slow" $(AREA:%=tests/%)
 
-# Two long cases are left to `make test-all`.
-installation: $(VENV)/dev azurite  ## install each role from the wheel, and the package from the sdist and from git; run the image's steps
-	PIP_COMPILE=false $(BIN)/python -m pytest -q tests/installation -k "not lora-text and not (tutorial and azure)"
+# `make test-all` installs the other roles, the sdist and a git URL, and runs the image's steps and the tutorial.
+installation: $(VENV)/dev  ## install the wheel alone, with `tables`, and with the README's extras
+	PIP_COMPILE=false $(BIN)/python -m pytest -q -m usual_installation tests/installation
 
 # The slow tests leave over 15 GB of temporary files, which must not be kept in memory.
 test-all: export TMPDIR := $(or $(TMPDIR),/tmp)
-test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow, and then `make lowest newest windows`
+test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow, and then `make lint-platforms lowest newest windows`
 	$(PYTEST) -n $(WORKERS) -m "not alone"
 	$(PYTEST) -m alone
-	$(MAKE) --keep-going lowest newest windows
+	$(MAKE) --keep-going lint-platforms lowest newest windows
 
 # Old libraries use what their own dependencies have deprecated. Any warning that a user would see is still an error.
 lowest: $(VENV)/dev azurite  ## test with the lowest version of every dependency that pyproject.toml allows; needs Python 3.11
@@ -110,7 +110,7 @@ windows: $(WINDOWS)/ready  ## tests/platforms on Windows Python under Wine; need
 terraform:  ## fmt, validate, test and tflint in every folder of infra/; FEDBUCKET_TF_PLUGINS lists local plugin folders
 	$(WITH_TOOLS) $(PYTHON) infra/check.py
 
-tools:  ## Terraform, tflint, MinIO, PostgreSQL, actionlint and shellcheck from conda-forge, into .cache/tools; needs micromamba
+tools:  ## Terraform, tflint, MinIO, SeaweedFS, nginx, PostgreSQL, actionlint and shellcheck from conda-forge, into .cache/tools; needs micromamba
 	@test "$$(cat $(TOOLS)/ready 2>/dev/null)" = "$(PROGRAMS)" || { \
 		command -v micromamba >/dev/null || { echo "make tools needs micromamba: https://mamba.readthedocs.io"; exit 1; }; \
 		rm -rf $(TOOLS) && micromamba create --quiet --yes --prefix "$(CURDIR)/$(TOOLS)" --channel conda-forge $(PROGRAMS) && \
@@ -163,6 +163,8 @@ lint: $(VENV)/dev  ## check formatting, lint rules and types
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports --cache-dir .cache/import-linter
 	$(BIN)/mypy
+
+lint-platforms: $(VENV)/dev  ## check the types as on Windows and macOS
 	$(BIN)/mypy --config-file tests/platforms/mypy.ini --platform win32 --cache-dir .cache/mypy-win32
 	$(BIN)/mypy --config-file tests/platforms/mypy.ini --platform darwin --cache-dir .cache/mypy-darwin
 

@@ -62,7 +62,7 @@ jobs:
       - if: matrix.torch != 'pinned'
         run: .venv/bin/python -m pip install "torch==${{ matrix.torch }}"
       - run: make test
-      - if: ${{ !cancelled() }}
+      - if: ${{ !cancelled() && matrix.python == '3.11' && matrix.torch == 'pinned' }}
         run: make test-long
 
   platforms:

@@ -1,5 +1,6 @@
 """Install each extra from the wheel in a clean environment. Commands must work or name the missing extra."""
 
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -66,6 +67,7 @@ def start_federation(installed: Installed, bucket: str, **variables: str) -> str
     return installed.fedbucket("status", bucket, **variables)
 
 
+@pytest.mark.usual_installation
 def test_wheel_contains_only_fedbucket(wheel: Path) -> None:
     with ZipFile(wheel) as content:
         names = content.namelist()
@@ -76,6 +78,7 @@ def test_wheel_contains_only_fedbucket(wheel: Path) -> None:
     assert {name for name in names if "test" in name.lower()} == {"fedbucket/local/common_test_set.py"}
 
 
+@pytest.mark.usual_installation
 def test_base_install_runs_a_parent_on_a_folder(install: Install) -> None:
     base = install("")
     assert "fedbucket, version" in base.fedbucket("--version")
@@ -88,6 +91,7 @@ def test_base_install_runs_a_parent_on_a_folder(install: Install) -> None:
     assert "azure-client.zip" in base.fedbucket("package", "azure", "--out", "dist", "--task", "fresh/task.py")
 
 
+@pytest.mark.usual_installation
 def test_base_install_names_each_missing_extra(install: Install) -> None:
     base = install("")
     parent = f"file://{base.folder}/other"
@@ -129,6 +133,7 @@ def test_report_extra_needs_no_client_library(install: Install) -> None:
     assert "None" in parent.python("-c", "from importlib.util import find_spec; print(find_spec('scipy'))")
 
 
+@pytest.mark.usual_installation
 def test_tables_extra_runs_a_study_without_torch(install: Install) -> None:
     tables = install("tables")
     assert "None" in tables.python("-c", "from importlib.util import find_spec; print(find_spec('torch'))")
@@ -145,6 +150,16 @@ def test_tables_extra_runs_a_study_without_torch(install: Install) -> None:
     tables.fedbucket("new", "neural", "--model", "mlp", "--from", "a.csv", "b.csv")
     assert "fedbucket[local]" in tables.fedbucket("run", "neural/federation.toml", fails=True)
     assert "Median" in tables.fedbucket("statistics", "neural/federation.toml")
+
+
+@pytest.mark.usual_installation
+def test_readme_extras_run_its_first_example(install: Install) -> None:
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    installed = install(re.findall(r"(?m)^\$ pip install '\.\[(.*)\]'", readme)[0])
+    new, emulate = re.findall(r"(?m)^\$ fedbucket (.*)", readme)
+    installed.fedbucket(*new.split(), "--rounds", 1)
+    assert "averaged 3 of 3 updates" in installed.fedbucket(*emulate.split())
+    assert "3 updates give" in installed.fedbucket("verify", "runs/study")
 
 
 @pytest.fixture(scope="module")

@@ -66,6 +66,7 @@ def function_zips(installed):
     return files_below(installed.folder / "zips")
 
 
+@pytest.mark.usual_installation
 def test_the_wheel_holds_every_file_of_the_packages(install):
     expected = set(files_below(ROOT / "fedbucket"))
     for name in TOP_LEVEL:
@@ -89,6 +90,7 @@ def test_every_source_installs_the_same_files(source, install, tmp_path):
 
 @pytest.mark.parametrize("cloud", ["gcp", "azure"])
 @pytest.mark.parametrize("side", ["parent", "client"])
+@pytest.mark.usual_installation
 def test_function_zip_is_self_contained(cloud, side, install, tmp_path):
     """The libraries come from the test environment. `python -S` hides that environment's editable fedbucket."""
     function_zips(install(NO_EXTRAS))  # builds the zips in the folder zips/
@@ -116,6 +118,7 @@ def test_the_sdist_has_the_changelog_and_no_test(tmp_path):
     assert "tests" not in top_level
 
 
+@pytest.mark.usual_installation
 def test_one_installation_covers_the_next_step(install):
     base = install(NO_EXTRAS)
     (base.folder / "all.csv").write_text("age,died\n" + "".join(f"{20 + row % 61},{row % 2}\n" for row in range(900)))
@@ -125,6 +128,7 @@ def test_one_installation_covers_the_next_step(install):
     assert "fedbucket[emulators,local]" in base.fedbucket("emulate", "unmasked/federation.toml", fails=True)
 
 
+@pytest.mark.usual_installation
 def test_error_names_the_emulators_extra(install):
     base = install(NO_EXTRAS)
     base.fedbucket("new", "emulated")

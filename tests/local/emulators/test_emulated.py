@@ -30,7 +30,13 @@ def run(*arguments: str) -> Result:
 @pytest.mark.lengthy
 @needs_azurite
 @pytest.mark.parametrize(
-    ("parent", "chaos"), [("gcp", None), pytest.param("azure", 5, marks=pytest.mark.slow)], ids=["gcp", "azure-chaos"]
+    ("parent", "chaos"),
+    [
+        ("azure", None),
+        pytest.param("gcp", None, marks=pytest.mark.slow),
+        pytest.param("azure", 5, marks=pytest.mark.slow),
+    ],
+    ids=["azure", "gcp", "azure-chaos"],
 )
 def test_cross_cloud_model_equals_the_local_model(parent: Any, chaos: int | None, tmp_path: Path) -> None:
     """`chaos` is a seed for delaying, repeating and reordering events. With None, each is delivered once."""
