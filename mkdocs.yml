@@ -76,6 +76,7 @@ nav:
           - docs/how-to/other-frameworks.md
       - Coordinator:
           - docs/how-to/consortium.md
+          - docs/how-to/monthly-data.md
           - docs/how-to/console.md
       - Data protection officer:
           - docs/concepts/security-review.md
@@ -84,6 +85,7 @@ nav:
       - Operator:
           - docs/how-to/deploy.md
           - docs/how-to/own-hardware.md
+          - docs/how-to/s3-store.md
           - docs/how-to/scale.md
           - docs/how-to/operate.md
       - Everyone:

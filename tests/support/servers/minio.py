@@ -1,4 +1,4 @@
-"""A real MinIO server on loopback, administered with `mc` as docs/how-to/own-hardware.md describes."""
+"""A real MinIO server on loopback, administered with `mc` as docs/how-to/s3-store.md describes."""
 
 import os
 import secrets
