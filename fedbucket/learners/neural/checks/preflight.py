@@ -57,6 +57,7 @@ from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.model_building import build_trial_model
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
 from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
+from fedbucket.learners.neural.per_example.non_raising import INVALID_VALUES
 from fedbucket.learners.neural.per_example.path_choice import PathChooser
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, count_slots
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
@@ -83,7 +84,7 @@ _MISMATCH = re.compile(
     r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels"
     r"|the same as input size|different to the input size|to match target batch_size|1D target tensor expected"
 )
-_NON_FINITE_ADVICE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
+_NON_FINITE_ADVICE = f"look for NaN in the data, {INVALID_VALUES}"
 
 
 @restores_loss

@@ -1,7 +1,7 @@
 """Sum clipped per-example gradients, many examples at a time. This is called the *vectorised path*.
 
-Adding or removing one example changes the sum by at most the clip norm C. An example whose gradient is not finite
-*counts as 0*: it adds nothing to the sum.
+Adding or removing one example changes the sum by at most the clip norm C. An example *counts as 0*, and adds nothing
+to the sum, if its gradient is not finite, it has an invalid value (non_raising.py), or it raises (failing_slots.py).
 
 Every gradient is computed under `torch.func.vmap`. The model's code sees one example at a time, so a clipped gradient
 depends only on its own example, whatever the model does. Its rounding also depends on its position in the batch, which
@@ -36,6 +36,7 @@ from fedbucket.client.privacy.bounded_step import INPUTS, TALLY, TALLY_SIZE
 from fedbucket.client.privacy.secret_slots import rounding_margin as rounding_margin
 from fedbucket.learners.neural.data.structures import as_batch, count_rows, list_tensors, map_tensors
 from fedbucket.learners.neural.per_example import float32_sum
+from fedbucket.learners.neural.per_example.failing_slots import run_without_failures
 from fedbucket.learners.neural.per_example.gradients import Dense, Gradient, Product, add_clipped
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
 from fedbucket.learners.neural.per_example.layer_hooks import (
@@ -49,6 +50,7 @@ from fedbucket.learners.neural.per_example.layer_hooks import (
 from fedbucket.learners.neural.per_example.layer_inputs import InputObserver
 from fedbucket.learners.neural.per_example.micro_batch import guard_memory, usual_micro_batch
 from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
+from fedbucket.learners.neural.per_example.non_raising import INVALID_VALUES
 from fedbucket.learners.neural.per_example.slots import (
     PADDING_SLOT,
     Slots,
@@ -65,8 +67,7 @@ from fedbucket.protocol.privacy.checks import require_positive, require_positive
 log = logging.getLogger(__name__)
 
 _NON_FINITE_WARNING = (
-    "%d of %d examples count as 0: their gradients are not finite. Look for NaN in the data, an index beyond its "
-    "embedding, or BCELoss on numbers outside 0 to 1"
+    f"%d of %d examples count as 0: their gradients are not finite. Look for NaN in the data, {INVALID_VALUES}"
 )
 # A checkpoint's key for whether the interrupted sum tapped no layer. Stored checkpoints fix its spelling.
 _NO_TAPS = "general"
@@ -83,6 +84,13 @@ class ClippedSum(NamedTuple):
 
     tensors: dict[str, Tensor]
     non_finite: int
+
+
+class _PassResult(NamedTuple):
+    """A micro-batch's unclipped gradients, and for each slot whether its values were valid."""
+
+    gradients: list[Gradient | Product]
+    is_valid: Tensor
 
 
 def warn_of_zeroed_examples(non_finite: int, examples: int, error: BaseException | None = None) -> None:
@@ -222,15 +230,17 @@ class ClippedGradients:
             batch_size = self._micro_batch or usual_micro_batch(self._model, self._layers, example_size)
             batch = next(micro_batches(len(slots), batch_size, slots_done))
             rows = checkpointed[SLOTS][batch].numpy()  # the index of each slot's example, or `PADDING_SLOT`
-            is_occupied = torch.from_numpy(rows != PADDING_SLOT)
+            run_pass = partial(self._run_pass, state, inputs, targets)
+            (gradients, is_valid), remaining = run_without_failures(run_pass, rows, device)
+            is_occupied = torch.from_numpy(remaining != PADDING_SLOT) & is_valid
             with guard_memory(len(rows), parameters, self._layers):
-                gradients = self._compute_gradients(state, fill_slots(inputs, rows), fill_slots(targets, rows))
                 # In some builds of torch, functions such as `sin` round a row differently depending on the other rows.
                 # The pass above has recorded which functions the model calls.
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
                     continue  # discard these gradients, and repeat the slots one at a time
                 non_finite += self._clip_and_add(sums, gradients, is_occupied.to(device), max_norm)
+            non_finite += int((rows != PADDING_SLOT).sum()) - int(is_occupied.sum())
             del gradients  # otherwise two micro-batches would be in memory
 
             slots_done = batch.stop
@@ -251,14 +261,20 @@ class ClippedGradients:
             self._layers = self._find_tapped_layers(state, inputs, targets)
         squares = []
         with guard_memory(count_rows(inputs), self._list_trained(), self._layers):
-            for gradient in self._compute_gradients(state, inputs, targets):
+            gradients, is_valid = self._compute_gradients(state, inputs, targets)
+            for gradient in gradients:
                 parts: Sequence[Gradient]
                 if isinstance(gradient, Product):
                     parts = gradient.to_dense(slice(None))  # multiply the factors out, for all examples
                 else:
                     parts = [gradient]
                 squares += [part.squared_norms().detach() for part in parts]
-        return torch.stack(squares).sum(dim=0).sqrt()
+        norms = torch.stack(squares).sum(dim=0).sqrt()
+        return norms.masked_fill(~is_valid.to(norms.device), torch.nan)
+
+    def _run_pass(self, state: ModelState, inputs: Any, targets: Any, rows: Slots) -> _PassResult:
+        with guard_memory(len(rows), self._list_trained(), self._layers or {}):
+            return self._compute_gradients(state, fill_slots(inputs, rows), fill_slots(targets, rows))
 
     def _clip_and_add(
         self, sums: dict[str, Tensor], gradients: list[Gradient | Product], is_occupied: Tensor, max_norm: float
@@ -304,7 +320,7 @@ class ClippedGradients:
                 self._compute_gradients(state, zero_inputs, zero_targets)
         return layers
 
-    def _compute_gradients(self, state: ModelState, inputs: Any, targets: Any) -> list[Gradient | Product]:
+    def _compute_gradients(self, state: ModelState, inputs: Any, targets: Any) -> _PassResult:
         """Return the unclipped per-example gradients of one micro-batch."""
         parameters = self._arrange_trained_in_memory()
         layers = self._layers or {}
@@ -317,7 +333,9 @@ class ClippedGradients:
 
         taps = Taps({id(parameter): name for name, parameter in tapped.items()})
         with state.isolate(), self._observer.watch(taps.layer_inputs, has_taps=True):
-            untapped_gradients, deltas, layer_inputs = self._differentiate(tapped, untapped, taps, inputs, targets)
+            untapped_gradients, deltas, layer_inputs, is_valid = self._differentiate(
+                tapped, untapped, taps, inputs, targets
+            )
         self._functions |= taps.functions
         # Release the recorded layer inputs. `taps` is in a reference cycle, and would keep them until garbage
         # collection.
@@ -334,7 +352,7 @@ class ClippedGradients:
             gradients.append(layer.gradient(name, layer.bias, layer_inputs[name], deltas[name]))
         for name, gradient in untapped_gradients.items():
             gradients.append(Dense(name, gradient.reshape(count_rows(inputs), -1)))
-        return gradients
+        return _PassResult(gradients, is_valid.cpu())
 
     def _differentiate(
         self, tapped: dict[str, Tensor], untapped: dict[str, Tensor], taps: Taps, inputs: Any, targets: Any
@@ -346,7 +364,7 @@ class ClippedGradients:
                 frozen[name] = aligned(weight.detach())
 
         def example_loss(untapped: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
-            with per_example_mode(taps.adding(zeros)):  # adds `zeros` to the tapped layers' outputs
+            with per_example_mode(taps.adding(zeros)) as guard:  # adds `zeros` to the tapped layers' outputs
                 x = as_batch(x)
                 y = as_batch(y)
                 output = call_with_parameters(self._model, frozen | tapped | untapped, x)
@@ -354,7 +372,7 @@ class ClippedGradients:
             # If the tapped layers did not each run once, `_compute_gradients` retries without taps, so do not fail yet.
             if not loss.requires_grad and all(taps.calls[name] == 1 for name in zeros):
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
-            return loss, taps
+            return loss, taps, guard
 
         layers = self._layers or {}
         zeros = {name: tapped[name].new_zeros(layer.shape) for name, layer in layers.items()}
@@ -379,17 +397,19 @@ def _differentiate_example(
 
     Returns:
         Three dictionaries by weight name: the untapped gradients, the taps' gradients, and the tapped layers' inputs.
+        Then whether all the example's values were valid.
     """
 
     def forward_and_backward(untapped: dict[str, Tensor], zeros: dict[str, Tensor]) -> Any:
         # The example is cloned, because a task may change it in place.
-        loss, taps = example_loss(untapped, zeros, *map_tensors(Tensor.clone, (x, y)))
+        loss, taps, guard = example_loss(untapped, zeros, *map_tensors(Tensor.clone, (x, y)))
         leaves = [*untapped.values(), *zeros.values()]
         gradients = _backward(loss.sum(), leaves, create_graph=taps.needs_graph)
         first_tap = len(untapped)
         untapped_gradients = dict(zip(untapped, gradients[:first_tap], strict=True))
         deltas = dict(zip(zeros, gradients[first_tap:], strict=True))
-        return loss, (untapped_gradients, deltas, taps.layer_inputs)
+        is_valid = torch.tensor(data=True) if guard.has_invalid is None else ~guard.has_invalid
+        return loss, (untapped_gradients, deltas, taps.layer_inputs, is_valid)
 
     *_, auxiliary = vjp(forward_and_backward, untapped, zeros, has_aux=True)
     return auxiliary

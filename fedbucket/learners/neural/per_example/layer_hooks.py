@@ -33,7 +33,7 @@ from fedbucket.learners.neural.per_example.gradients import (
 )
 from fedbucket.learners.neural.per_example.gru import gru
 from fedbucket.learners.neural.per_example.lstm import lstm
-from fedbucket.learners.neural.per_example.non_raising import nan_instead_of_errors
+from fedbucket.learners.neural.per_example.non_raising import ValueGuard, guard_values
 from fedbucket.learners.neural.per_example.supported_layers import check_call_independence, explain_vmap_error
 from fedbucket.learners.neural.torch_internals import count_writes, find_tensor_registries, pretend_to_compile
 from fedbucket.protocol.errors import TaskError
@@ -268,16 +268,16 @@ def _cross_entropy(input: Tensor, target: Tensor, *args: Any, **kwargs: Any) -> 
     return functional.cross_entropy(input, target, *args, **kwargs)
 
 
-def _one_hot(tensor: Tensor, num_classes: int = -1) -> Tensor:
+def _one_hot(input: Tensor, num_classes: int = -1) -> Tensor:  # noqa: A002 - torch's name
     """Compute `one_hot` without branching on values, which torch's own implementation does."""
     if num_classes < 0:  # the number of classes would depend on the example, which `vmap` refuses
-        return functional.one_hot(tensor)
-    classes = torch.arange(num_classes, device=tensor.device)
-    return (tensor[..., None] == classes).long()
+        return functional.one_hot(input)
+    classes = torch.arange(num_classes, device=input.device)
+    return (input[..., None] == classes).long()
 
 
 @contextmanager
-def per_example_mode(taps: Taps) -> Iterator[None]:
+def per_example_mode(taps: Taps) -> Iterator[ValueGuard]:
     """Set up a forward pass under `vmap` and `taps`; raises UnsupportedModel if the model cannot run that way.
 
     The model is told that torch is compiling, so that it avoids branching on values where it can. Hugging Face models
@@ -287,10 +287,10 @@ def per_example_mode(taps: Taps) -> Iterator[None]:
         with (
             pretend_to_compile(),
             taps,
-            nan_instead_of_errors(),  # an error that only one example causes would reveal that example
+            guard_values() as guard,  # an error that only one example causes would reveal that example
             sdpa_kernel(SDPBackend.MATH),  # the only attention kernel that vmap can batch
         ):
-            yield
+            yield guard
     except RuntimeError as error:
         explain_vmap_error(error)
         raise

@@ -1,10 +1,12 @@
-"""Variants of common torch functions that return NaN where torch would raise an error for a value.
+"""Keep torch from raising an error for one example's value, such as a label beyond the classes.
 
-A malicious coordinator can choose weights that overflow for only one row, or a buffer that sends one row's index out of
-range. An error would stop the client's update, and the missing update would reveal that row. With NaN, training
-continues, because clipping replaces a gradient or an update that is not finite with zeros.
+A malicious coordinator can also choose weights that overflow for only one row, or a buffer that sends one row's index
+out of range. An error would stop the client's update, and the missing update would reveal that row. So the call is
+repaired (`valid_values`), and the fault is recorded. A NaN in the call's result would not do as a record: integers
+cannot hold one, and a later layer, such as `Standardize`, may replace it.
 """
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -14,43 +16,69 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from fedbucket.learners.neural.per_example.valid_values import REPAIRS, name_arguments
 from fedbucket.learners.neural.torch_internals import skip_distribution_checks
+
+log = logging.getLogger(__name__)
+
+INVALID_VALUES = "a label beyond the classes, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
+
+
+class ValueGuard(TorchFunctionMode):
+    """Repairs the calls that have invalid values.
+
+    Attributes:
+        has_invalid: whether any call had one, per example under `vmap`; None if no call was checked.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.has_invalid: Tensor | None = None
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        """Handle one call of a torch function."""
+        if function not in REPAIRS:
+            return function(*args, **(kwargs or {}))
+        call = name_arguments(function, args, kwargs or {})
+        repair = REPAIRS[function](call)
+        if repair is None:
+            return function(*args, **(kwargs or {}))
+        is_invalid = repair.is_invalid.any()
+        self.has_invalid = is_invalid if self.has_invalid is None else self.has_invalid | is_invalid
+
+        repaired = {**call, **repair.replacements}
+        positional = [repaired.pop(name) for name in list(call)[: len(args)]]
+        result = function(*positional, **repaired)
+        if function is functional.embedding:
+            return result.masked_fill(repair.is_invalid[..., None], torch.nan)
+        if function is functional.one_hot:
+            return result.masked_fill(repair.is_invalid[..., None], 0)
+        return result
+
+    def mark(self, result: Tensor) -> Tensor:
+        """Return one example's final result, or NaN in its place if the example had an invalid value."""
+        if self.has_invalid is None:
+            return result
+        return torch.where(self.has_invalid, torch.nan, result)
+
+
+@contextmanager
+def guard_values() -> Iterator[ValueGuard]:
+    """Within this context, losses, embeddings, `one_hot` and distributions do not raise for invalid values."""
+    guard = ValueGuard()
+    with skip_distribution_checks(), guard:
+        yield guard
 
 
 @contextmanager
 def nan_instead_of_errors() -> Iterator[None]:
-    """Within this context, binary cross entropy, embeddings and distributions do not raise for invalid values."""
-    with skip_distribution_checks(), _NonRaisingMode():
+    """Guard ordinary training in batches, and warn of invalid values afterwards.
+
+    A loss gets no gradient from a row with such a value. An index beyond its embedding gives NaN.
+    """
+    with guard_values() as guard:
         yield
-
-
-class _NonRaisingMode(TorchFunctionMode):
-    def __torch_function__(
-        self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
-    ) -> Any:
-        implementation = _REPLACEMENTS.get(function, function)
-        return implementation(*args, **(kwargs or {}))
-
-
-def _binary_cross_entropy(output: Tensor, target: Tensor, **options: Any) -> Tensor:
-    """Return the loss. If a value is outside [0, 1], the loss and its gradient are NaN."""
-    is_output_valid = (output >= 0) & (output <= 1)
-    is_target_valid = (target >= 0) & (target <= 1)
-    safe_output = torch.where(is_output_valid, output, 0.5)  # any valid value would do
-    safe_target = torch.where(is_target_valid, target, 0.5)
-    loss = functional.binary_cross_entropy(safe_output, safe_target, **options)
-    nan_if_invalid = torch.where(is_output_valid & is_target_valid, 0.0, torch.nan)
-    return loss + (output * nan_if_invalid).sum()  # multiplying by `output` makes the gradient NaN too
-
-
-def _embedding(indices: Tensor, weight: Tensor, **options: Any) -> Tensor:
-    safe_indices = indices.clamp(0, len(weight) - 1)
-    vectors = functional.embedding(safe_indices, weight, **options)
-    is_out_of_range = safe_indices != indices
-    return vectors.masked_fill(is_out_of_range[..., None], torch.nan)
-
-
-_REPLACEMENTS: dict[Callable[..., Any], Callable[..., Any]] = {
-    functional.binary_cross_entropy: _binary_cross_entropy,
-    functional.embedding: _embedding,
-}
+    if guard.has_invalid:
+        log.warning("Examples with invalid values count as 0. Look for %s", INVALID_VALUES)

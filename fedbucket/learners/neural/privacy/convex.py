@@ -17,7 +17,9 @@ from torch.nn.functional import cross_entropy, linear
 
 from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
+from fedbucket.learners.neural.data.classes import IGNORED
 from fedbucket.learners.neural.optimizer import LocalOptimizer
+from fedbucket.learners.neural.per_example.clipped_sum import warn_of_zeroed_examples
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel
 from fedbucket.protocol.privacy.sensitivity import ROUNDING_ALLOWANCE, SOFTMAX_LIPSCHITZ
@@ -83,6 +85,7 @@ def full_batch_steps(
 
     parameters = dict(model.named_parameters())
     initial = {name: parameter.detach().double() for name, parameter in parameters.items()}
+    targets = _ignore_unknown_labels(targets, classes=len(initial["weight"]))
     max_norm = _max_initial_norm(initial["weight"].shape, learning_rate, steps, declared)
     squared_norms = [float(tensor.square().sum()) for tensor in initial.values()]
     norm = math.sqrt(sum(squared_norms))
@@ -109,6 +112,14 @@ def full_batch_steps(
             change = tensor.detach() - initial[name]
             changes[name] = change.cpu().numpy()
     return changes
+
+
+def _ignore_unknown_labels(targets: Tensor, classes: int) -> Tensor:
+    """Let a label beyond the classes count as 0. An error would reveal its example."""
+    labels = targets.long()
+    is_unknown = ((labels < 0) | (labels >= classes)) & (labels != IGNORED)
+    warn_of_zeroed_examples(int(is_unknown.sum()), len(labels))
+    return labels.masked_fill(is_unknown, IGNORED)
 
 
 def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, declared: int) -> float:

@@ -30,6 +30,7 @@ from fedbucket.learners.neural.data.structures import (
     to_device,
 )
 from fedbucket.learners.neural.generators import describe_numpy_and_python, keep_generators
+from fedbucket.learners.neural.per_example.failing_slots import run_without_failures
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, draw_key
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
 from fedbucket.learners.neural.per_example.layer_hooks import Taps, call_with_parameters, per_example_mode
@@ -148,14 +149,21 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
     if needs_single_rows(general.model, taps.functions, device):
         batch_size = 1  # one of the model's kernels lets the rows of a batch affect each other
 
+    def run_pass(selected: Slots) -> torch.Tensor:
+        return _score_vectorised(general, taps, fill_slots(inputs, selected))
+
     correct = 0
+    failed = 0
     for batch in micro_batches(len(slots), batch_size):
-        example_indices = slots[batch]
         with torch.no_grad(), task.blamed("evaluation"):
-            outputs = _score_vectorised(general, taps, fill_slots(inputs, example_indices))
+            outputs, example_indices = run_without_failures(run_pass, slots[batch], device)
         is_correct = _are_correct(task, outputs, fill_slots(targets, example_indices)).cpu()
         is_present = torch.from_numpy(example_indices != PADDING_SLOT)
         correct += int((is_correct & is_present).sum())
+        is_scored = is_present & outputs.isfinite().flatten(1).all(dim=1).cpu()
+        failed += int((slots[batch] != PADDING_SLOT).sum()) - int(is_scored.sum())
+    if failed:
+        log.warning("%d validation examples count as wrong: they have no finite output", failed)
     return correct
 
 
@@ -189,9 +197,9 @@ def _score_vectorised(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Te
     weights = {name: aligned(weight.detach()) for name, weight in module.named_parameters()}
 
     def score_row(row: Any) -> torch.Tensor:
-        with per_example_mode(taps):
+        with per_example_mode(taps) as guard:
             output = call_with_parameters(module, weights, as_batch(row))
-        return _find_scores(output)
+        return guard.mark(_find_scores(output))
 
     with general.isolate():  # restores the model's state afterwards
         scores: torch.Tensor = vmap(score_row, randomness="different")(inputs)
