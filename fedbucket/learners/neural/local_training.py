@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
+import numpy as np
 from torch.utils.data import Dataset
 
 from fedbucket.aliases import renamed_arguments
@@ -14,12 +15,13 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.consent import require_agreement
 from fedbucket.client.device import check_device
 from fedbucket.client.preflight import PreflightResult
+from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.assessment.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.checks.data_checks import describe_mismatch
-from fedbucket.learners.neural.checks.examples import list_data_warnings
+from fedbucket.learners.neural.checks.examples import NoExamples, list_data_warnings
 from fedbucket.learners.neural.checks.model_checks import check_custom_training_allowed, check_declared_rows
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.checks.site_checks import check_site
@@ -126,7 +128,7 @@ class LocalTraining:
         check_declared_rows(task, len(cast(Sized, examples)), assignment.settings, self._client.id)
         if self._logs_data_warnings:
             self._log_data_warnings(task, source, examples, assignment)
-        if assignment.is_first and not assignment.is_scoring:
+        if assignment.is_first:  # the parent chooses which kind of round that is
             for note in self._scorer.check(task, source, examples, assignment.settings):
                 log.warning("%s: %s", self._client.id, note)
 
@@ -167,6 +169,10 @@ class LocalTraining:
             learned = self._scorer.answer(task, source, dataset, assignment)
         else:
             learned = self._trainer.train(task, source, dataset, assignment)
+        if isinstance(dataset, NoExamples) and not assignment.settings.protects_examples:
+            # Training in batches has no slots. It still ran, so that it refuses the same models as with real rows.
+            no_change = {name: np.zeros_like(change) for name, change in learned.difference.items()}
+            learned = replace(learned, difference=Disposable(no_change))
         return replace(learned, metrics=metrics, correct=correct_predictions)
 
     def _get_task(self, agreement: Agreement, settings: FederationSettings) -> Task:

@@ -19,20 +19,19 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientEntry, FederationSettings
 
 _MAX_RELOAD_BYTES = 2**28  # `require_stable_split` skips larger data, which would take too long to load again
-_NO_CLASS = -100  # the label that cross entropy ignores
 
 
 class NoExamples(TensorDataset):
-    """Stands in for an empty table under differential privacy: one row of NaN, whose gradient is replaced by 0.
+    """Stands in for an empty table under differential privacy: one row of zeros, which only shows the shapes.
+
+    The row gets no slot in any sum (`private_rows`), so it adds nothing, whatever the model makes of it.
 
     A site must not refuse to train on an empty table. The parent chooses the classes, and could choose them so that the
     table is empty unless one person has a certain value. The refusal would then reveal that value.
     """
 
     def __init__(self, inputs: Tensor, targets: Tensor) -> None:
-        no_inputs = inputs.new_full((1, *inputs.shape[1:]), torch.nan)
-        no_target = torch.nan if targets.is_floating_point() else _NO_CLASS
-        super().__init__(no_inputs, targets.new_full((1, *targets.shape[1:]), no_target))
+        super().__init__(inputs.new_zeros((1, *inputs.shape[1:])), targets.new_zeros((1, *targets.shape[1:])))
 
 
 def training_data(task: Task, source: str, folder: Path, may_be_empty: bool = False) -> Dataset[Any]:
@@ -40,7 +39,7 @@ def training_data(task: Task, source: str, folder: Path, may_be_empty: bool = Fa
 
     Args:
         folder: the folder that `source` is relative to, if `source` is a path.
-        may_be_empty: if data() returns empty tensors with floating-point inputs, return `NoExamples` and do not raise.
+        may_be_empty: if data() returns empty tensors, return `NoExamples` and do not raise.
     """
     try:
         dataset = task.data(source, "train")
@@ -63,7 +62,7 @@ def _replace_empty_table(dataset: Dataset[Any]) -> NoExamples | None:
     if tensors is None or len(tensors) != 2:
         return None
     inputs, targets = tensors
-    if len(inputs) == 0 and inputs.is_floating_point():  # the placeholder is NaN, which integers cannot hold
+    if len(inputs) == 0:
         return NoExamples(inputs, targets)
     return None
 

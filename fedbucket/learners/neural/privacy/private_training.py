@@ -5,11 +5,11 @@ that bounds each example's contribution as the mechanism's proof assumes.
 """
 
 import random  # noqa: TID251 - only its state is set, for the task's own code
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -24,6 +24,7 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.privacy.secret_slots import draw_round_slots
+from fedbucket.learners.neural.checks.examples import NoExamples
 from fedbucket.learners.neural.data.collation import stacks_private_rows
 from fedbucket.learners.neural.data.object_graph import PLAIN_TYPES, walk_objects
 from fedbucket.learners.neural.data.structures import describe_layout, join_rows, list_leaves, list_tensors
@@ -108,10 +109,11 @@ def private_rows(
     task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None
 ) -> tuple[Tensor | LazyRows, Tensor | None]:
     """Return the inputs and targets of `Examples`. Rows are stacked only if they are already in memory."""
+    count = 0 if isinstance(dataset, NoExamples) else len(cast(Sized, dataset))
     if not stacks_private_rows(task, dataset):
-        return lazy_rows(task, dataset, device, micro_batch), None
+        return replace(lazy_rows(task, dataset, device, micro_batch), count=count), None
     inputs, targets = stack_examples(task, dataset)
-    return inputs.to(device), targets.to(device)
+    return inputs[:count].to(device), targets[:count].to(device)
 
 
 def check_model_for_privacy(task: Task, module: Module, mechanism: Mechanism) -> None:
@@ -274,7 +276,7 @@ def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tens
     """Return all inputs and all targets as two tensors, as `full_batch_steps` needs them."""
     batches: list[Any]  # pairs of inputs and targets; a lazy row is loaded as a batch of one
     if isinstance(inputs, LazyRows):
-        batches = [inputs.load(index) for index in range(len(inputs))]
+        batches = [inputs.load(index) for index in range(max(1, len(inputs)))]  # `NoExamples` shows the shapes
     else:
         batches = [(inputs, targets)]
 
@@ -286,7 +288,7 @@ def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tens
             "one shape"
         )
     stacked_inputs, stacked_targets = join_rows(batches) if len(batches) > 1 else batches[0]
-    return stacked_inputs, stacked_targets
+    return stacked_inputs[: len(inputs)], stacked_targets[: len(inputs)]
 
 
 METHODS: Mapping[type[Mechanism], Method] = {

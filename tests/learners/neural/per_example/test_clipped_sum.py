@@ -635,7 +635,7 @@ def test_failure_on_padding_is_independent_of_the_row_count(rows):
 
     def one_based_loss(output, y):
         """Expect labels that count from 1, and so fail on padding, whose label is 0."""
-        return functional.cross_entropy(output, y - 1)
+        return -output.log_softmax(1).gather(1, y[:, None] - 1).mean()
 
     with pytest.raises(RuntimeError, match="out of bounds"):
         clipped_gradient_sum(nn.Linear(6, 3), one_based_loss, torch.ones(rows, 6), torch.ones(rows).long(), 1.0)
