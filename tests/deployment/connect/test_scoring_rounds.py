@@ -178,3 +178,17 @@ def test_an_older_party_is_refused(tmp_path, monkeypatch):
     result = propose(tmp_path, MemberFolders(tmp_path, MEMBERS))
     assert result.exit_code != 0
     assert "upgrade elm (0.6.0)" in " ".join(result.output.split())
+
+
+@pytest.mark.parametrize("first_round", [0, 4], ids=["training", "scoring"])
+def test_scores_are_checked_before_the_first_charge_for_any_length(tmp_path, first_round):
+    federation = start(tmp_path, scores={"confidence": confidence})
+    key = str(keys.Model("loop", 0))
+    content = federation.bucket.read(key)
+    metadata = {**layout.layout_of(content).metadata, "round": str(first_round)}
+    federation.bucket.remove(key)
+    federation.bucket.create(key, layout.dump(layout.load(content), metadata))
+    for count in (0, 1):
+        with pytest.raises(UnsupportedModel, match="agreed on the scores"):
+            poll(federation.connect()).train(build, draw_rows(300), held_out=draw_rows(count))
+    assert federation.count_charges() == 0

@@ -14,6 +14,7 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.score_sum import sum_scores
+from fedbucket.learners.neural.checks.row_independence import has_dependent_held_out_rows
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.private_score.site_scorer import SiteScorer
@@ -188,15 +189,15 @@ def test_state_that_only_real_examples_leave_is_refused_for_good():
     seen = set()
 
     def scores(output, target):
-        if target == 3:
-            seen.add(3)
+        if target == 9:  # beyond the classes, so no probe tries it
+            seen.add(9)
         return len(seen)
 
     site = Site(lambda: nn.Linear(3, 4), names=["dice"], scores=scores)
     assert site.check() == []
     for _ in range(2):
         with pytest.raises(UnsupportedModel, match="keep state"):
-            site.answer([(INPUTS[0], torch.tensor(3))])
+            site.answer([(INPUTS[0], torch.tensor(9))])
 
 
 def test_held_out_rows_that_are_scaled_by_their_own_mean_are_refused(tmp_path):
@@ -209,3 +210,56 @@ def test_held_out_rows_that_are_scaled_by_their_own_mean_are_refused(tmp_path):
     site = Site(lambda: nn.Linear(3, 2), data=data)
     with pytest.raises(UnsupportedModel, match="changes other held-out rows"):
         site.scorer.check(site.task, str(tmp_path / "rows.csv"), site.training, site.settings)
+
+
+@pytest.mark.parametrize("encode", [torch.Tensor.long, torch.Tensor.float, lambda labels: torch.eye(7)[labels]])
+@pytest.mark.parametrize("label", [2, 6])
+def test_state_that_one_class_triggers_is_refused(label, encode):
+    calls = []
+
+    def score(output, target):
+        if torch.equal(target, encode(torch.tensor([label]))):
+            calls.append(label)
+            return 1 / len(calls)
+        return 0.5
+
+    with pytest.raises(UnsupportedModel, match="keep state"):
+        Site(lambda: nn.Linear(3, 7), encode(LABELS), names=("own",), scores=score).check()
+
+
+def test_a_large_vocabulary_is_tried_in_full():
+    seen = set()
+
+    def score(output, target):
+        seen.update(target.flatten().tolist())
+        return 0.5
+
+    def model():
+        return nn.Sequential(nn.Unflatten(1, (3, 1)), nn.Linear(1, 600))
+
+    assert Site(model, LABELS[:, None].expand(-1, 3), names=("own",), scores=score).check() == []
+    assert seen == set(range(600))
+
+
+def test_a_score_that_fails_for_some_classes_warns():
+    site = Site(lambda: nn.Linear(3, 4), names=("own",), scores=lambda _, target: {2: 0.5, 3: 1.0}[int(target)])
+    (note,) = site.check()
+    assert "labels: 0 and 1" in note
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("peaks", [(), (3,), (6,), (3, 6, 9)], ids=str)
+def test_scaling_by_the_held_out_maximum_is_found(tmp_path, peaks):
+    """The file's largest value is in a training row. Without peaks, the task scales by a constant."""
+
+    def data(source, split):
+        rows = torch.from_numpy(np.loadtxt(source, skiprows=1))
+        values = rows[(rows[:, 0] % 3 == 0) != (split == "train"), 1:]
+        return TensorDataset(values / (values.max() if peaks else 100), torch.zeros(len(values)))
+
+    values = np.random.default_rng(0).uniform(1, 9, 200)
+    values[list(peaks)] = 50
+    values[1] = 99
+    np.savetxt(tmp_path / "rows.txt", np.column_stack([np.arange(200), values]), header="id value")
+    task = task_of({"model": nn.Identity, "data": data}, version="")
+    assert has_dependent_held_out_rows(task, str(tmp_path / "rows.txt")) == bool(peaks)

@@ -27,6 +27,7 @@ from fedbucket.tables.formats.sources import scratch_of
 log = logging.getLogger(__name__)
 
 _TRIES = 5  # this many rows are removed in turn, so that at least one is likely to be a training row
+_SAMPLE_STRIDE = 7  # shares no factor with the usual rules, which hold out one id in 2, 3, 4, 5 or 10
 _LARGE_EXTRACT_ROWS = 20_000  # for a task that holds out the rows beyond a fixed position
 # For these formats, a round only warns of dependent rows. fedbucket 0.3.0 did not check them, so a refusal could stop a
 # running study when a site upgrades.
@@ -93,13 +94,35 @@ def has_dependent_held_out_rows(task: Task, source: str) -> bool:
     """Return whether removing rows of `source` is seen to change other held-out rows, or to hold out new ones."""
     with private_scratch(scratch_of(source)) as folder, _skipping_on_error():
         name = Path(source).name
-        write_extract, row_count = open_extract(Path(source), EXTRACT_ROWS)
+        write_extract, removals = _plan_removals(Path(source))
         splits = _load_if_repeatable(task, write_extract, folder, name)
-        if splits is not None:
-            _, held_out = splits
-            _, reduced_held_out = _load(task, write_extract, folder / "fewer" / name, without=range(0, row_count, 2))
-            return bool(reduced_held_out - held_out)
+        if splits is None:
+            return False
+        _, held_out = splits
+        for number, removed in enumerate(removals):
+            with _skipping_on_error():  # a task that cannot load one extract may still load the next
+                _, reduced_held_out = _load(task, write_extract, folder / str(number) / name, without=removed)
+                if reduced_held_out - held_out:
+                    return True
     return False
+
+
+def _plan_removals(source: Path) -> tuple[Extract, list[Collection[int]]]:
+    """Return the function that writes an extract, and the sets of rows to remove from it in turn.
+
+    The extreme rows of the held-out split need not be those of the file. So every row is also removed with one half of
+    the extract. Small samples of a table expose a maximum that several rows share.
+    """
+    removals: list[Collection[int]] = []
+    if source.is_dir():
+        write_extract, row_count = open_extract(source, EXTRACT_ROWS)
+    else:
+        write_extract, rows_extreme_first = open_table_extract(source)
+        row_count = len(rows_extreme_first)
+        removals += [[int(row)] for row in rows_extreme_first[:_TRIES]]
+        for offset in range(_SAMPLE_STRIDE):
+            removals.append({row for row in range(row_count) if row % _SAMPLE_STRIDE != offset})
+    return write_extract, [*removals, range(0, row_count, 2), range(1, row_count, 2)]
 
 
 def _describe(task: Task, source: str, effect: Moved) -> Notice | None:

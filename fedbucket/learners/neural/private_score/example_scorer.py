@@ -16,10 +16,12 @@ from torch.nn import Module
 
 from fedbucket.learners.neural.data.classes import IGNORED, align_classes, predicts_next_token, tally_rows
 from fedbucket.learners.neural.data.hugging_face import call_on_output
+from fedbucket.learners.neural.data.object_graph import replace_tensors
 from fedbucket.learners.neural.data.structures import call_model, list_tensors
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
-from fedbucket.learners.neural.per_example.non_raising import nan_instead_of_errors
+from fedbucket.learners.neural.per_example.non_raising import guard_values
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
+from fedbucket.learners.neural.private_score.class_probe import ClassProbe
 from fedbucket.learners.neural.private_score.own_scores import join_scores, order_scores
 from fedbucket.learners.neural.rehearsal.risks import RiskScale, find_risk_scale, find_scores, with_scores
 from fedbucket.learners.neural.task import Task
@@ -104,6 +106,20 @@ class ExampleScorer:
 
         return self._general.run(apply_own_weights, row, _TRIAL_KEY)
 
+    def probe_classes(self, rows: Sequence[Row]) -> ClassProbe | None:
+        """Return a probe of the study's own scores; None without such scores, or if the model accepts no row."""
+        if self._scores is None:
+            return None
+
+        @torch.no_grad()
+        def predict(inputs: Any, targets: Any) -> tuple[Any, Any]:
+            self._general.replace_weights(self._own_model.tensors)
+            return replace_tensors(Tensor.clone, call_model(self._general.model, inputs)), targets
+
+        predictions = [self._general.run(predict, row, _TRIAL_KEY) for row in rows]
+        accepted = [prediction for prediction in predictions if prediction is not None]
+        return ClassProbe(self._scores, self._names, accepted) if accepted else None
+
     @torch.no_grad()
     def _apply(self, inputs: Any, targets: Any) -> Floats | _Prediction:
         output = call_model(self._general.model, inputs)
@@ -149,8 +165,9 @@ def _fits_amounts(task: Task, scale: RiskScale, output: Any, targets: Tensor) ->
     for amount in _TRIAL_AMOUNTS:
         outputs = scale.to_output(torch.full_like(find_scores(output), amount))
         try:
-            with nan_instead_of_errors():  # on a GPU, a failed assertion would end the process's use of it
-                losses.append(task.loss(with_scores(output, outputs), torch.full_like(targets, target)).item())
+            with guard_values() as guard:  # on a GPU, a failed assertion would end the process's use of it
+                loss = task.loss(with_scores(output, outputs), torch.full_like(targets, target))
+            losses.append(guard.mark(loss).item())
         except TaskError:
             return False
     below, at_target, above = losses

@@ -24,6 +24,7 @@ from fedbucket.learners.neural.generators import keep_generators, seed_generator
 from fedbucket.learners.neural.model_building import GlobalModels, build_trial_model
 from fedbucket.learners.neural.per_example.general_path import Row, draw_key
 from fedbucket.learners.neural.per_example.synthetic_rows import vary_synthetic_rows
+from fedbucket.learners.neural.private_score.class_probe import ClassProbe
 from fedbucket.learners.neural.private_score.example_scorer import ExampleScorer
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import seed_secretly
@@ -36,6 +37,7 @@ from fedbucket.protocol.scoring import FAILED, find_clamped_cells, read_score_re
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.weights import layout
 from fedbucket.tables.rows.encoding import Floats
+from fedbucket.wording import join_first_few
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +71,8 @@ class SiteScorer:
         """Return warnings, or raise TaskError if the site could not be scored. The model sees no real example."""
         if not settings.metrics.private_score:
             return []
-        count = len(_load_held_out(task, source, settings))
+        held_out = _load_held_out(task, source, settings)
+        count = 0 if held_out is None else len(held_out)
         declared = settings.declared(self._client.id).examples
         if count > declared:
             raise UnsupportedModel(
@@ -81,10 +84,10 @@ class SiteScorer:
             raise UnsupportedModel(f"{task.path}: {_DEPENDENT_ROWS}")
         remedy = "pass held_out= to round.train()" if settings.is_external else "data() must give a 'validation' split"
         notes = [] if count else [f"there are no held-out examples, {_ONLY_NOISE}: {remedy}"]
-        if count or not settings.is_external:  # a task is tried anyway, or its refusal would reveal that it has any
+        if held_out is not None or not settings.is_external:  # a refusal must not reveal whether there are examples
             _require_agreed_scores(task, settings)
             with keep_generators():
-                self._try_synthetic_rows(task, training, settings)
+                notes += self._try_synthetic_rows(task, training, settings)
         return notes
 
     def answer(self, task: Task, source: str, training: Dataset[Any], assignment: Assignment) -> Learned:
@@ -93,6 +96,8 @@ class SiteScorer:
         names = settings.metrics.scores
         edges = read_score_record(settings, layout.layout_of(assignment.model).metadata).edges
         held_out = _load_held_out(task, source, settings)
+        if held_out is None:
+            held_out = ()
         if names and not hasattr(task.module, "scores"):
             self._warn_once(settings, "missing", f"the agreed scores {list(names)} are missing, {_ONLY_NOISE}")
             held_out = ()
@@ -142,30 +147,41 @@ class SiteScorer:
                 self._warn_once(settings, f"clamped {name}", message)
         return statistics
 
-    def _try_synthetic_rows(self, task: Task, training: Dataset[Any], settings: FederationSettings) -> None:
-        """Raise UnsupportedModel if scoring keeps state, or fails on every synthetic row that the model accepts."""
+    def _try_synthetic_rows(self, task: Task, training: Dataset[Any], settings: FederationSettings) -> list[str]:
+        """Return warnings; raise UnsupportedModel if scoring keeps state, or fails on every synthetic row and class."""
         module, own_model = build_trial_model(task, settings, self._client.device)
         scorer = ExampleScorer(task, module, own_model, settings.metrics.scores)
         outputs_only = ExampleScorer(task, module, own_model, names=())
         rows = self._make_synthetic_rows(task, training)
         errors = []
-        with self._watch_state(task, scorer, rows), warnings.catch_warnings(action="ignore"):
+        with self._watch_state(task, scorer, rows) as classes, warnings.catch_warnings(action="ignore"):
+            failing = classes.list_failing_labels() if classes else []
             accepted = [row for row in rows if outputs_only.sketch(row) is not None]
             for row in accepted:
                 try:
                     scorer.describe(row, b"trial")
                 except Exception as error:  # noqa: BLE001 - a user's function can raise anything
                     errors.append(str(error) if isinstance(error, TaskError) else f"scores() raised {error!r}")
-        if accepted and len(errors) == len(accepted):
+        scores_a_class = classes is not None and len(failing) < len(classes.labels)
+        if accepted and len(errors) == len(accepted) and not scores_a_class:
             raise UnsupportedModel(f"{task.path}: private_score: {errors[-1]}. {_UNCHARGED}")
+        if failing and scores_a_class:
+            labels = join_first_few([str(label) for label in failing])
+            return [f"scores() raised an error for these labels: {labels}. Held-out examples that fail score 0"]
+        return []
 
     @contextmanager
-    def _watch_state(self, task: Task, scorer: ExampleScorer, rows: Sequence[Row]) -> Iterator[None]:
+    def _watch_state(self, task: Task, scorer: ExampleScorer, rows: Sequence[Row]) -> Iterator[ClassProbe | None]:
         """Raise UnsupportedModel, now and ever after, if the block or their order changes synthetic rows' scores."""
-        before = _sketch_rows(scorer, rows)
-        yield
-        after = _sketch_rows(scorer, rows[::-1])
-        if self._has_found_state or not all(map(_agree, before, reversed(after))):
+        with warnings.catch_warnings(action="ignore"):
+            before = [scorer.sketch(row) for row in rows]
+            classes = scorer.probe_classes(rows)
+            classes_before = classes.sketch(backwards=False) if classes else []
+        yield classes
+        with warnings.catch_warnings(action="ignore"):
+            classes_after = classes.sketch(backwards=True) if classes else []
+            after = [scorer.sketch(row) for row in reversed(rows)][::-1]
+        if self._has_found_state or not all(map(_agree, before + classes_before, after + classes_after)):
             self._has_found_state = True
             raise UnsupportedModel(f"{task.path}: {_KEEPS_STATE}")
 
@@ -180,13 +196,13 @@ class SiteScorer:
         log.warning("%s", Notice("no-evaluation", f"{self._client.id}: {message}").line)
 
 
-def _load_held_out(task: Task, source: str, settings: FederationSettings) -> Sized:
-    """Return all held-out examples. `Task.data` would raise an error if the first of them fails."""
+def _load_held_out(task: Task, source: str, settings: FederationSettings) -> Sized | None:
+    """Return all held-out examples; None without that split. `Task.data` would raise if the first of them fails."""
     split = SCORED_SPLIT if settings.is_external else "validation"
     with task.blamed(f"data({source!r}, {split!r})"):
         held_out = task.module.data(source, split)
     if held_out is None:
-        return ()
+        return None
     if not isinstance(held_out, Sized) or not hasattr(held_out, "__getitem__"):
         raise TaskError(f"{task.path}: data() returned {type(held_out).__name__}, expected a Dataset with a length")
     return held_out
@@ -203,11 +219,6 @@ def _require_agreed_scores(task: Task, settings: FederationSettings) -> None:
             f"{task.path}: has scores, but the study names none in metrics.scores: remove them, or ask for a study "
             f"that names them. {_UNCHARGED}"
         )
-
-
-def _sketch_rows(scorer: ExampleScorer, rows: Sequence[Row]) -> list[Tensor | None]:
-    with warnings.catch_warnings(action="ignore"):
-        return [scorer.sketch(row) for row in rows]
 
 
 def _agree(first: Tensor | None, second: Tensor | None) -> bool:
