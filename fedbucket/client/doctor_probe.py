@@ -221,4 +221,6 @@ def _describe_missing_charges(client: Client) -> str | None:
     for membership in client.settings.consortium:
         with suppress(StoreError, SettingsError, OSError):
             compare_ledger(client, membership)  # stores the records that `list_uncharged` reads
-    return describe_uncharged(list_uncharged(client))
+    url = client.settings.approvals
+    approvals = open_store(url, client.settings.identity) if url else None
+    return describe_uncharged(list_uncharged(client, approvals))

@@ -109,6 +109,7 @@ KEYS += [
         *(kind(study, client) for kind in (keys.Decision, keys.Departure) for client in (CLIENT, "hospital-ab")),
         keys.Approval(study),
         keys.Revocation(study),
+        keys.OtherPersons(study),
         keys.KeptDecision(study),
         keys.Closed(study),
         keys.Uncharged(study),

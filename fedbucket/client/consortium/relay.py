@@ -387,7 +387,7 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
     task = find_task(detect_installed(member), settings)
     study_settings(member, settings, task, approval.other_budget)  # runs the consent checks
     if settings.uses_dp:  # only a study with DP is charged to the ledger
-        require_complete_ledger(member.client, settings.name)
+        require_complete_ledger(member.client, settings.name, approvals=member.approvals)
     if runs_encoder(settings):
         member.load_encoder(settings)
 

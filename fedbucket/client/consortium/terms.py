@@ -72,7 +72,9 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
         opening.masking_context,
         is_approved=lambda: not has_ended(member, settings.name),
         approved_rounds=_count_approved_rounds(member, settings, approval, opening),
-        check_ledger=partial(require_complete_ledger, member.client, settings.name, in_round=True),
+        check_ledger=partial(
+            require_complete_ledger, member.client, settings.name, in_round=True, approvals=member.approvals
+        ),
         check_table=partial(_check_before_sending, member, settings, approval),
         # The same check, which also records the table as final.
         freeze_table=partial(_check_before_sending, member, settings, approval, is_releasing=True),

@@ -1,8 +1,9 @@
 """Detect lost charges, by comparing a member's ledgers with its own decisions and uploads in the parent buckets.
 
 Private state that was restored from a backup is internally consistent, but lacks the charges of all studies since the
-backup. Each such study gets an `Uncharged` record in private state, so that it is also visible to an approver who
-cannot read the parent bucket.
+backup. A member that has lost its machine and joined again lacks all charges, and cannot recognise its old signature.
+Each such study gets an `Uncharged` record in private state, so that it is also visible to an approver who cannot read
+the parent bucket.
 
 `client.entries` is an in-memory cache of the ledgers. Its `free_studies` remembers the studies that cost no budget,
 each with the rounds that had been uploaded when it was examined.
@@ -21,7 +22,7 @@ from fedbucket.client.ledger.ledger import ENTRY, list_chains, read_chains
 from fedbucket.client.ledger.without_dp import record_without_dp
 from fedbucket.client.table_choice import find_table_name
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium.records import Decision, Opening
+from fedbucket.protocol.consortium.records import Decision, Opening, list_studies
 from fedbucket.protocol.deletions import is_deleted
 from fedbucket.protocol.documents import Document, find
 from fedbucket.protocol.errors import (
@@ -30,6 +31,7 @@ from fedbucket.protocol.errors import (
     InvalidTensorFile,
     LedgerError,
     NotFound,
+    ObjectTooLarge,
     StoreError,
 )
 from fedbucket.protocol.public import read_settings
@@ -55,6 +57,14 @@ class Uncharged(Document):
     uploaded_rounds: tuple[int, ...]
 
 
+class OtherPersons(Document):
+    """`approvals/other-persons.json`: a person has confirmed that an uncharged study used other persons' data."""
+
+    federation: FederationName
+    approver: str
+    decided_at: int
+
+
 @dataclass(frozen=True)
 class _LedgerSummary:
     """A summary of all ledgers.
@@ -76,11 +86,14 @@ class _LedgerSummary:
         return all((study, round_) in self.rounds for round_ in uploaded)
 
 
-def require_complete_ledger(client: Client, study: str, *, in_round: bool = False) -> None:
+def require_complete_ledger(
+    client: Client, study: str, *, in_round: bool = False, approvals: Store | None = None
+) -> None:
     """Raise LedgerError if charges are missing. Only the bucket of this study's consortium must be reachable.
 
     Args:
         in_round: whether to skip the studies that are known to be charged or to cost nothing; see `compare_ledger`.
+        approvals: as in `list_uncharged`.
     """
     for membership in client.settings.consortium:
         try:
@@ -88,7 +101,7 @@ def require_complete_ledger(client: Client, study: str, *, in_round: bool = Fals
         except (StoreError, OSError):
             if membership.name == keys.consortium_of(study):
                 raise
-    problem = describe_uncharged(list_uncharged(client))
+    problem = describe_uncharged(list_uncharged(client, approvals))
     if problem:
         raise LedgerError(problem)
 
@@ -108,6 +121,11 @@ def compare_ledger(client: Client, membership: Membership, *, in_round: bool = F
         uploads = _drop_known_studies(client, uploads)
         if not uploads:
             return
+    else:  # an opening outlasts a folder of uploads that was emptied
+        for study in list_studies(parent, membership.name):
+            with suppress(InvalidDocument, ObjectTooLarge):  # no client answers a study with an unreadable opening
+                if study not in uploads and _is_in_opening(client, parent, study):
+                    uploads[study] = ()
     # A round is charged before its upload, so ledgers that are read after the listing must cover every listed upload.
     ledgers = _read_ledgers(client)
     for study, uploaded in uploads.items():
@@ -153,15 +171,24 @@ def _record_if_uncharged(
 
 def _was_in_deleted_study(client: Client, parent: Store, study: str) -> bool:
     """Return whether a study started with this client, and has since lost its updates to `prune --delete`."""
-    if not is_deleted(parent, study):
-        return False
+    return is_deleted(parent, study) and _is_in_opening(client, parent, study)
+
+
+def _is_in_opening(client: Client, parent: Store, study: str) -> bool:
+    """Return whether a study started with this client's id, under any signing key."""
     opening = find(parent, str(keys.Opening(study)), Opening)
-    return opening is not None and opening.outcome == "started" and client.settings.id in opening.ready
+    return opening is not None and client.settings.id in opening.ready
 
 
-def list_uncharged(client: Client) -> list[Uncharged]:
-    """Return the `Uncharged` records whose charges are still missing. Reads only private state."""
+def list_uncharged(client: Client, approvals: Store | None = None) -> list[Uncharged]:
+    """Return the `Uncharged` records whose charges are still missing. Reads no parent bucket.
+
+    Args:
+        approvals: the member's approval store. A study with an `OtherPersons` record there needs no charge.
+    """
     records = list(_read_records(client))
+    if approvals is not None:
+        records = [record for record in records if not exists(approvals, str(keys.OtherPersons(record.federation)))]
     if not records:
         return []
     ledgers = _read_ledgers(client)
@@ -175,8 +202,9 @@ def describe_uncharged(studies: list[Uncharged]) -> str | None:
     names = ", ".join(study.federation for study in studies)
     return (
         f"the privacy ledger lacks the charges of {names}, although the "
-        "shared bucket shows that this site took part: private state was probably restored from an older backup. "
-        "Nothing is approved or released until `fedbucket privacy restore client.toml` has charged them"
+        "shared bucket shows that this site took part: private state was probably restored from an older backup, "
+        "or lost. Nothing is approved or released until `fedbucket privacy restore client.toml` has charged them. If "
+        "the site has joined again with data of other persons only, add `--other-persons STUDY`"
     )
 
 
@@ -258,10 +286,8 @@ def _make_uncharged_record(
     charged_uploads = tuple(answer.round for answer in answers if _refers_to_ledger_entry(parent, answer))
     # Without uploads, the study still counts if it started with this client, because its updates may have been pruned.
     if not charged_uploads:
-        if decision is None or decision.answer != "ready":
-            return None
-        opening = find(parent, str(keys.Opening(study)), Opening)
-        if opening is None or client.settings.id not in opening.ready:
+        has_declined = decision is not None and decision.answer != "ready"  # a lost key's decision is None
+        if has_declined or not _is_in_opening(client, parent, study):
             return None
 
     if decision and decision.rounds:
@@ -286,17 +312,20 @@ def _refers_to_ledger_entry(parent: Store, answer: keys.Answer) -> bool:
 
 def _read_own_decision(client: Client, parent: Store, study: str) -> Decision | None:
     """Return the client's decision in the parent bucket; None unless it has the client's own signature."""
-    # Imported here, because both modules need the extra "secure".
-    from fedbucket.client.consortium.private_keys import read_signing_key
-    from fedbucket.protocol.consortium.signatures import is_signed, verifying_key
-
     try:
         decision = find(parent, str(keys.Decision(study, client.settings.id)), Decision)
     except InvalidDocument:
         return None
+    return decision if is_own_decision(client, study, decision) else None
+
+
+def is_own_decision(client: Client, study: str, decision: Decision | None) -> bool:
+    """Return whether the client has signed a decision on `study` with its current key."""
+    # Imported here, because both modules need the extra "secure".
+    from fedbucket.client.consortium.private_keys import read_signing_key
+    from fedbucket.protocol.consortium.signatures import is_signed, verifying_key
+
     public_key = verifying_key(read_signing_key(client.state, keys.consortium_of(study) or ""))
     if decision is None or decision.federation != study:
-        return None
-    if is_signed(public_key, decision.signed_text, decision.signature):
-        return decision
-    return None
+        return False
+    return is_signed(public_key, decision.signed_text, decision.signature)

@@ -28,7 +28,7 @@ from fedbucket.client.ledger.open_metrics import note_open_metrics
 from fedbucket.client.ledger.releases import parse_header
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AlreadyExists, Refused, StoreError
-from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.public import newest_model, read_settings
 from fedbucket.protocol.records import Cohort, Pruned, RemovedUpdate, StoredUpdate
 from fedbucket.protocol.stores import ObjectInfo, PrunableStore, Store, exists
 from fedbucket.protocol.weights.file import digest_object, open_weights
@@ -39,9 +39,10 @@ log = logging.getLogger(__name__)
 def list_removable_updates(store: Store, federation: str, before: int) -> dict[int, list[ObjectInfo]]:
     """Return, by round, the updates of closed rounds below `before`. A round is closed once its next model exists.
 
-    Until the run has finished, a round that holds a client's newest update is skipped: the client needs that update to
-    detect a rollback of its privacy ledger. In a round with a `pruned.json`, only the updates listed there are
-    returned. An update that arrived later was never recorded, and so must stay.
+    A round that holds a client's newest update is skipped while the client needs that update to detect a rollback of
+    its privacy ledger: until the run has finished, and for good in a consortium's private study. In a round with a
+    `pruned.json`, only the updates listed there are returned. An update that arrived later was never recorded, and so
+    must stay.
     """
     by_round: defaultdict[int, list[ObjectInfo]] = defaultdict(list)
     newest: dict[str, int] = {}  # each client's newest round
@@ -52,7 +53,8 @@ def list_removable_updates(store: Store, federation: str, before: int) -> dict[i
                 newest[client] = max(round_, newest.get(client, 0))
 
     needed_rounds = set()
-    if not exists(store, str(keys.Finished(federation))):
+    is_private_study = keys.consortium_of(federation) is not None and read_settings(store, federation).uses_dp
+    if is_private_study or not exists(store, str(keys.Finished(federation))):
         needed_rounds = set(newest.values())
     models = {keys.parse(info.key) for info in store.list(keys.models(federation))}
 

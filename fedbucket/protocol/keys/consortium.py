@@ -104,6 +104,14 @@ class Revocation(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class OtherPersons(BaseKey):
+    """In a client's approval store: a person has confirmed that an uncharged study used other persons' data."""
+
+    pattern = "{federation}/approvals/other-persons.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
 class KeptDecision(BaseKey):
     """In private state: the bytes of a `Decision`, stored before they are uploaded."""
 
@@ -244,6 +252,7 @@ ConsortiumKey = (
     | Departure
     | Approval
     | Revocation
+    | OtherPersons
     | KeptDecision
     | Closed
     | Uncharged

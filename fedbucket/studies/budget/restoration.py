@@ -1,17 +1,26 @@
 """Find and restore the charges that a member's ledger has lost, for example with a restored backup."""
 
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 
 from fedbucket.client.consortium.approvals import Revocation
 from fedbucket.client.consortium.bindings import find_bound_table
 from fedbucket.client.consortium.budgets import free_reservations, ledger_for, plan_spending
 from fedbucket.client.consortium.member import Member
-from fedbucket.client.consortium.uncharged import Uncharged, compare_ledger, describe_uncharged, list_uncharged
+from fedbucket.client.consortium.uncharged import (
+    OtherPersons,
+    Uncharged,
+    compare_ledger,
+    describe_uncharged,
+    is_own_decision,
+    list_uncharged,
+)
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium.records import list_member_lists
+from fedbucket.protocol.consortium.records import Opening, list_member_lists
+from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import AlreadyExists, LedgerError, StoreError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings
@@ -29,7 +38,7 @@ def find_uncharged(member: Member, must_reach: str | None = None) -> list[Unchar
         must_reach: the consortium for which an unreachable bucket is an error. None means all, and "" means none.
     """
     _compare_ledgers(member, must_reach)
-    return list_uncharged(member.client)
+    return list_uncharged(member.client, member.approvals)
 
 
 def _compare_ledgers(member: Member, must_reach: str | None) -> list[str]:
@@ -57,7 +66,7 @@ def _require_consortium(member: Member, consortium: str) -> None:
 def describe_missing_charges(member: Member) -> str | None:
     """Return a warning if charges are known to be missing, or if an unreachable bucket leaves that unknown."""
     unreachable = _compare_ledgers(member, must_reach=_NO_CONSORTIUM)
-    missing_charges = describe_uncharged(list_uncharged(member.client))
+    missing_charges = describe_uncharged(list_uncharged(member.client, member.approvals))
     if missing_charges or not unreachable:
         return missing_charges
     return (
@@ -94,9 +103,7 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
     dataset = _find_paying_ledger(member, settings)
 
     # Withdraw first: a lost round may already have been released, and must not be answered again.
-    revocation = Revocation(federation=settings.name, approver=approver, decided_at=int(member.clock()))
-    with suppress(AlreadyExists):
-        member.approvals.create(str(keys.Revocation(settings.name)), revocation.to_bytes())
+    _withdraw(member, settings.name, approver)
 
     ledger = Ledger(member.state, dataset, member.client.entries)
     is_default_ledger = dataset == member.client.settings.dataset
@@ -113,6 +120,59 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
     for spending in first + last:
         ledger.restore(spending)
     free_reservations(member)  # the withdrawn study no longer needs budget set aside
+
+
+def select_other_persons(member: Member, uncharged: list[Uncharged], names: Sequence[str]) -> list[str]:
+    """Return the full names of the uncharged studies that are said to have used other persons' data.
+
+    Raises:
+        LedgerError: a name does not identify one such study, or the member's current signing key approved it.
+    """
+    candidates = [study.federation for study in uncharged]
+    selected = set()
+    for name in names:
+        matches = [study for study in candidates if study == name or study.endswith(f".{name}")]
+        if len(matches) != 1:
+            raise LedgerError(
+                f"--other-persons: expected one of the studies with missing charges ({', '.join(candidates) or 'none'}"
+                f"), got {name!r}. Nothing was changed"
+            )
+        _require_earlier_key(member, matches[0])
+        selected.add(matches[0])
+    return sorted(selected)
+
+
+def _require_earlier_key(member: Member, study: str) -> None:
+    """Raise LedgerError if this private state took part in the study, and so must have lost its own charges."""
+    store = member.state if member.membership(study).relayed else member.open_parent(study)
+    opening = find(store, str(keys.Opening(study)), Opening)
+    if opening is not None and is_own_decision(member.client, study, opening.ready.get(member.id)):
+        raise LedgerError(
+            f"{member.id} approved {study} with its current signing key, so these charges belong to its ledger: run "
+            "`fedbucket privacy restore` without --other-persons. Nothing was changed"
+        )
+
+
+def ask_about_persons(studies: Sequence[str]) -> str:
+    """Return the question that a person answers before `record_other_persons`."""
+    return (
+        f"Confirm that no person whose data were used in {', '.join(studies)} is in any table of this site? "
+        "Such a person would get a second privacy budget. This cannot be undone."
+    )
+
+
+def record_other_persons(member: Member, study: str, approver: str) -> None:
+    """Withdraw from an uncharged study, and record that it needs no charge. The ledger stays as it is."""
+    _withdraw(member, study, approver)
+    confirmation = OtherPersons(federation=study, approver=approver, decided_at=int(member.clock()))
+    with suppress(AlreadyExists):
+        member.approvals.create(str(keys.OtherPersons(study)), confirmation.to_bytes())
+
+
+def _withdraw(member: Member, study: str, approver: str) -> None:
+    revocation = Revocation(federation=study, approver=approver, decided_at=int(member.clock()))
+    with suppress(AlreadyExists):
+        member.approvals.create(str(keys.Revocation(study)), revocation.to_bytes())
 
 
 def _find_paying_ledger(member: Member, settings: FederationSettings) -> str:

@@ -82,6 +82,7 @@ KINDS: dict[type[Key], st.SearchStrategy[Key]] = {
             keys.KeptDecision,
             keys.Closed,
             keys.Uncharged,
+            keys.OtherPersons,
             keys.MaskingKey,
         )
     },
@@ -139,6 +140,7 @@ EXAMPLES = {
     "cardio/approvals/readmission/revocation.json": keys.Revocation("cardio.readmission"),
     "cardio/decisions/readmission/decision.json": keys.KeptDecision("cardio.readmission"),
     "cardio/decisions/readmission/closed.json": keys.Closed("cardio.readmission"),
+    "cardio/approvals/readmission/other-persons.json": keys.OtherPersons("cardio.readmission"),
     "cardio/decisions/readmission/uncharged.json": keys.Uncharged("cardio.readmission"),
     "cardio/keys/readmission/masking.key": keys.MaskingKey("cardio.readmission"),
     "cardio/signing.key": keys.SigningKey("cardio"),

@@ -73,7 +73,8 @@ class MemberFolders:
     this, birch's client.toml has unusable URLs for both, and only its function.toml has the real URLs.
     """
 
-    def __init__(self, root: Path, clients=("alder", "birch"), budget=6.0):
+    def __init__(self, root: Path, clients=("alder", "birch"), budget=6.0, examples=None):
+        self.examples = examples  # what each member declares, which `fedbucket start` needs
         self.root = root
         self.budget = budget
         self.entries = []
@@ -106,7 +107,7 @@ class MemberFolders:
         state = self.member(client).state
         Ledger(state, "data").open("example", "add-or-remove", os.urandom(32))
         key = create_signing_key(state, NAME, os.urandom)
-        self.entries.append(MemberEntry(id=client, signing_key=verifying_key(key)))
+        self.entries.append(MemberEntry(id=client, signing_key=verifying_key(key), examples=self.examples))
         members = Members(consortium=NAME, id=ID, members=tuple(self.entries))
         list_number = len(list_member_lists(self.bucket, NAME))
         self.bucket.create(str(keys.Members(NAME, list_number)), members.to_bytes())

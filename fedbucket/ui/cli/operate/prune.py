@@ -37,8 +37,9 @@ def command(
     """Delete the updates of closed rounds, and a consortium's old heartbeats.
 
     URL is a shared bucket, or a run folder. The models and the rounds' records are kept, and so is each site's newest
-    update until the run finishes. Deletions are recorded first in rounds/R/pruned.json. `fedbucket verify` then reports
-    the round as "pruned", because its model cannot be recomputed. Rerun to resume after an interruption.
+    update until the run finishes, or for good in a consortium's private study. Deletions are recorded first in
+    rounds/R/pruned.json. `fedbucket verify` then reports the round as "pruned", because its model cannot be recomputed.
+    Rerun to resume after an interruption.
 
     --delete also erases old object versions. Only the settings and the decisions stay, and in a consortium's private
     study each site's newest update.
