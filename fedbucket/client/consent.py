@@ -148,6 +148,11 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
             f"{list(agreement.mechanisms)} (mechanisms)"
         )
     if guarantee is None:  # no differential privacy
+        if agreement.max_epsilon is not None and "mechanisms" not in agreement.model_fields_set:
+            objections.append(
+                f"the study has no differential privacy, but the agreement limits ε to {agreement.max_epsilon:g} "
+                '(max_epsilon); to send updates without noise, set mechanisms = ["none"]'
+            )
         return objections
 
     objections += list_false_claims(settings)  # the settings may state a smaller ε than their noise gives
@@ -164,6 +169,14 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
     return objections
 
 
+def compute_epsilon_at(settings: FederationSettings, guarantee: Guarantee, delta: float) -> float | None:
+    """Return a private study's ε at another δ; None if its mechanism cannot convert it."""
+    # Sampled rounds have no closed formula for ε at another δ, so the accountant must compute it.
+    if settings.samples_rounds and delta != guarantee.delta:
+        return compute_sampled_epsilon(settings, delta)
+    return guarantee.epsilon_at(delta)
+
+
 def _epsilon_objections(
     agreement: Agreement, settings: FederationSettings, guarantee: Guarantee, delta: float
 ) -> Iterator[str]:
@@ -176,10 +189,7 @@ def _epsilon_objections(
     # With secure aggregation, the message also states the ε that remains if the aggregation fails.
     unmasked_note = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
     requested_epsilon_text = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){unmasked_note}"
-    epsilon = guarantee.epsilon_at(delta)
-    # Sampled rounds have no closed formula for ε at another δ, so the accountant must compute it.
-    if settings.samples_rounds and delta != guarantee.delta:
-        epsilon = compute_sampled_epsilon(settings, delta)
+    epsilon = compute_epsilon_at(settings, guarantee, delta)
     if epsilon is None:
         yield (
             f"{requested_epsilon_text}; {guarantee.title} cannot convert that to the budget's δ = {delta:g}: "

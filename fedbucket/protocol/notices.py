@@ -24,6 +24,7 @@ WarningCode = Literal[
     "weak-epsilon",
     "weak-fallback",
     "no-collusion",
+    "absent-site",
     "masks-dropped",
     "held-keys",
     "outdated-holdout",
@@ -158,6 +159,7 @@ FOLDED_ON_SHEET: Mapping[str, str] = dict.fromkeys(
 FOLDED_IN_RESULTS: Mapping[str, str] = {
     "no-privacy": "the privacy line of every result already says that differential privacy is off",
     "custom-code": "it asks a member to review code before approving, and says nothing about the result",
+    "absent-site": "it asks for a decision before the study, and every result says that differential privacy is off",
     "weak-fallback": "it asks for a decision before the study, and every result has the ε if secure aggregation fails",
     "noised-site-effects": "every default model has site intercepts, ε covers them, and the methods text names them",
 }

@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from fedbucket.aggregator.public_view import public_outcome
-from fedbucket.client import rounds
+from fedbucket.client import consent, rounds
 from fedbucket.client.announcing import announce_return
 from fedbucket.client.assignment import Learn
-from fedbucket.client.consent import require_agreement
 from fedbucket.client.context import Client
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.round_status import has_answered, is_round_open, require_not_vanished
+from fedbucket.deployment.connect import refusals
 from fedbucket.deployment.connect.downloads import ModelDownloads
 from fedbucket.deployment.connect.final_score import announce_score
 from fedbucket.deployment.connect.gradient_probe import GradientProbe
@@ -46,7 +46,6 @@ from fedbucket.protocol.errors import (
     RoundClosed,
     RunStopped,
     StoreUnavailable,
-    TaskError,
 )
 from fedbucket.protocol.notices import Code, Notice
 from fedbucket.protocol.privacy.earlier_training import warn_of_continued_training
@@ -68,6 +67,7 @@ class Connection:
     Args:
         report: called with each line of progress.
         lines: chooses those lines.
+        max_epsilon: refuses a study with a larger ε, or with none.
 
     Attributes:
         study: the study's full name.
@@ -79,8 +79,16 @@ class Connection:
     """
 
     def __init__(
-        self, path: Path, study: str | None, report: Callable[[str], None], lines: type[StepLines] = StepLines
+        self,
+        path: Path,
+        study: str | None,
+        report: Callable[[str], None],
+        lines: type[StepLines] = StepLines,
+        *,
+        max_epsilon: float | None = None,
     ) -> None:
+        self._max_epsilon = refusals.parse_max_epsilon(max_epsilon)
+        self._agreed_settings: FederationSettings | None = None
         self._file = WatchedFile(path.absolute())
         self._participant = Participant(path)
         self.study = self._participant.choose_study(study)
@@ -94,7 +102,7 @@ class Connection:
         self.trainer = ModuleTrainer(lambda: self._await_settings().train.has_script_epochs)
         self.gradient_probe = GradientProbe()
         self._rejected_rounds: set[int] = set()
-        self._participant.find_settings(self.study)  # raises if the study takes no weights from a script
+        self._find_settings()
         self._health: HealthFolder | None = None
         with suppress(RuntimeError):  # a container's user may have no home folder
             self._health = HealthFolder.of_client(path, os.environ)
@@ -256,12 +264,8 @@ class Connection:
             learn: computes the update, and clips each example's gradient if the study is private.
             measure: computes further metrics, if the study shares any.
         """
-        if self._await_settings().takes_finished_weights:
-            raise TaskError(
-                f"{self.study} does not protect single examples: train the model yourself and call round.submit(), or "
-                "create a study with `--epsilon 4 --protect example` or with new_from_model(local_epochs=…). Nothing "
-                "was charged or sent"
-            )
+        refusals.require_steps_allowed(self._await_settings())
+        learn = partial(refusals.learn_if_allowed, refusals.require_steps_allowed, learn)
         try:
             return self._release(round_.number, self._downloads.digest(round_.content), learn, metrics, measure)
         except RoundClosed:
@@ -280,6 +284,7 @@ class Connection:
     ) -> bool:
         """Answer a round; raises RoundClosed. Return False if the round already had an update from this client."""
         learn = partial(learn_with_metrics, learn, metrics, measure, partial(self._warn_once, "no-evaluation"))
+        learn = partial(refusals.learn_if_allowed, self._check_epsilon, learn)
         new_releases: list[keys.Release] = []
         return self._outlast_outage(partial(self._try_release, number, model_sha256, learn, new_releases))
 
@@ -336,7 +341,7 @@ class Connection:
         return any(charge.round == number for charge in charges)
 
     def _start_round(self, number: int) -> Round:
-        settings = self.settings
+        settings = self._await_settings()
         announce_return(self._parent, settings, self.id, number)
         return Round(number, self._read_model(number), settings.total_rounds, self)
 
@@ -346,7 +351,18 @@ class Connection:
             self._warn("missed-round", f"{self._name_round(number)} has no update from {self.id}")
 
     def _await_settings(self) -> FederationSettings:
-        return self._outlast_outage(lambda: self.settings)
+        """Return the settings that passed the consent check. Only before the first round are they read unchecked."""
+        return self._agreed_settings or self._outlast_outage(lambda: self.settings)
+
+    def _find_settings(self) -> FederationSettings | None:
+        """Return the published settings, if any; raises ConsentRefused if the script cannot or must not answer."""
+        settings = self._participant.find_settings(self.study)
+        if settings is not None:
+            self._check_epsilon(settings)
+        return settings
+
+    def _check_epsilon(self, settings: FederationSettings) -> None:
+        refusals.require_epsilon_within(self._max_epsilon, self._participant.client.settings.budget, settings)
 
     def _outlast_outage(self, action: Callable[[], _Result], timeout: float | None = None) -> _Result:
         """Repeat `action` until no outage interrupts it; raises TimeoutError after `timeout` seconds."""
@@ -389,7 +405,7 @@ class Connection:
             current_file = WatchedFile(self._file.path)
             self._participant = Participant(current_file.path)
             self._file = current_file
-        if self._participant.find_settings(self.study) is None:
+        if self._find_settings() is None:
             self._require_not_vanished()
             return None
         client = self._participant.prepare(self.study)
@@ -451,7 +467,7 @@ class Connection:
         # `sweep_federation` checks consent and budget for the newest round. Read the round's number first: afterwards,
         # it could be that of a round that has just opened, and has not been checked.
         number = client.models.find_newest(self._parent, self.study)
-        answer = rounds.sweep_federation(client, require_agreement(client.settings, self.study))
+        answer = rounds.sweep_federation(client, consent.require_agreement(client.settings, self.study))
         if isinstance(answer, keys.UnmaskAnswer):
             self._lines.unmasked(self._name_round(answer.round))
         elif answer is not None and answer.withdrawn:
@@ -460,7 +476,10 @@ class Connection:
             self._report(f"{self._name_round(answer.round)}: uploaded the update that was submitted earlier")
         if number is None or has_answered(client, self._parent, self.study, number):
             return None
-        if is_round_open(client, self._parent, self.settings, number):
+        settings = self.settings
+        if is_round_open(client, self._parent, settings, number):
+            consent.check(client.settings, self.study, settings)
+            self._agreed_settings = settings
             return number
         return None
 

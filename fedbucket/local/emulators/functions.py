@@ -172,5 +172,5 @@ def _find_model_cache() -> str:
 
 
 def format_toml(settings: Document) -> str:
-    """Return settings as the text of their file."""
-    return tomli_w.dumps(settings.model_dump(mode="json", exclude_none=True))
+    """Return settings as the text of their file. Defaults stay unwritten: `mechanisms = ["none"]` would be consent."""
+    return tomli_w.dumps(settings.model_dump(mode="json", exclude_none=True, exclude_unset=True))

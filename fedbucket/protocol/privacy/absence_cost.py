@@ -1,8 +1,9 @@
-"""State how many sites may be absent from a round, and how much noise that tolerance costs."""
+"""State how many sites may be absent from a round, and what that tolerance costs in noise or in privacy."""
 
 import math
 
 from fedbucket.protocol.masking.numbers import count_honest_clients, secure_aggregation
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 
 
@@ -21,3 +22,19 @@ def describe_absence_cost(settings: FederationSettings) -> str:
     honest_without_absences = len(settings.client) - secure_aggregation(settings).colluding
     noise_ratio = math.sqrt(honest_without_absences / count_honest_clients(settings))
     return f"{tolerance}, which costs {noise_ratio - 1:.0%} more noise"
+
+
+def warn_of_exposing_absence(settings: FederationSettings) -> list[Notice]:
+    """Return a warning if a study without noise lets the parent subtract two sums that differ by one site."""
+    sites = len(settings.client)
+    relies_on_masks = settings.secure_aggregation is not None and not settings.uses_dp
+    if not relies_on_masks or settings.round.quorum == sites or settings.total_rounds < 2:
+        return []
+    start = "of the same query" if settings.uses_sums else "from the same weights"
+    return [
+        Notice(
+            "absent-site",
+            f"Two sums {start}, one of them without a site, reveal that site's exact update.",
+            remedy=f"A quorum of {sites} prevents that: round.quorum is {settings.round.quorum}.",
+        )
+    ]

@@ -58,6 +58,7 @@ class Agreement(Document):
     settings_sha256: Sha256 | None = None
     """The SHA-256 of the settings that the client agrees to. Required unless the client is its own parent."""
     mechanisms: tuple[str, ...] = ("none",)
+    """The allowed values of `privacy.mechanism`. With `max_epsilon`, "none" counts only if it is written out."""
     max_epsilon: Positive | None = None
     """The largest ε of the whole federation, at the δ of the budget; required for any mechanism but "none"."""
     max_epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)

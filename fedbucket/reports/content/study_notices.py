@@ -12,6 +12,7 @@ from fedbucket.learners.results.privacy import NO_COLLUSION, WEAK_EPSILON
 from fedbucket.learners.results.rounding import format_spent, round_epsilon
 from fedbucket.learners.sums.plans import forecast_study, unused_settings, warn_of_superseded
 from fedbucket.protocol.notices import FOLDED_IN_RESULTS, Notice, without_repeats
+from fedbucket.protocol.privacy.absence_cost import warn_of_exposing_absence
 from fedbucket.protocol.privacy.promise import TotalEpsilon, can_cost_both_totals, state_total_epsilon
 from fedbucket.protocol.privacy.statement import EXACT_SUMS
 from fedbucket.protocol.settings import FederationSettings
@@ -91,6 +92,7 @@ def _list_protection_notices(settings: FederationSettings, total: TotalEpsilon |
         notices.insert(0, Notice("no-privacy", _NO_DP, leak))
     if settings.secure_aggregation is not None and settings.secure_aggregation.colluding == 0:
         notices.append(NO_COLLUSION)
+    notices += warn_of_exposing_absence(settings)
     if settings.table is not None:  # a task's classes are unknown here, so its sites' preflight warns instead
         notices += warn_of_fixed_clipping(settings, len(settings.table.classes))
     return notices
