@@ -16,6 +16,7 @@ from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.content.reader import read_findings
 from fedbucket.reports.render.text import one_line
+from fedbucket.reports.runs.saved_origins import save_origins
 
 log = logging.getLogger(__name__)
 
@@ -24,7 +25,7 @@ _FOLDER_DIGITS = 12
 
 
 def save_final_model(client: ClientSettings, folder: Path, parent: Store, finished: Finished, federation: str) -> None:
-    """Save the model and its settings in `folder`/FEDERATION, and log the model's path, evaluation and warnings.
+    """Save the model, its settings and its origins in `folder`/FEDERATION, and log its path, evaluation and warnings.
 
     If the parent has recorded which round's model had the best metric, that model is saved too.
 
@@ -49,7 +50,7 @@ def save_final_model(client: ClientSettings, folder: Path, parent: Store, finish
         best = find(parent, key, Best)
         if best is not None:
             key = str(keys.Model(federation, best.round))
-            _save_best(study_folder, parent, federation, best)
+            _save_best(study_folder, parent, settings, best)
     except StoreUnavailable:
         raise
     except (FedbucketError, OSError) as error:
@@ -67,7 +68,8 @@ def _choose_folder(folder: Path, finished: Finished) -> Path:
     return folder
 
 
-def _save_best(folder: Path, parent: Store, federation: str, best: Best) -> None:
+def _save_best(folder: Path, parent: Store, settings: FederationSettings, best: Best) -> None:
+    federation = settings.name
     data = parent.read(str(keys.Model(federation, best.round)), limit=ANY_SIZE)
     path = folder / "best.safetensors"
     if path.is_file() and path.read_bytes() != data:  # keep the model of an earlier federation with this name
@@ -75,6 +77,7 @@ def _save_best(folder: Path, parent: Store, federation: str, best: Best) -> None
     path.parent.mkdir(parents=True, exist_ok=True)
     with replacing(path) as draft:
         draft.write_bytes(data)
+    save_origins(path, data, parent, settings)
     log.info("%s: the model after round %d had the best %s: %s", federation, best.round, best.metric, path)
 
 
@@ -100,6 +103,7 @@ def _save_final(settings: FederationSettings, folder: Path, parent: Store, finis
             draft.write_bytes(settings.to_bytes())
         with replacing(path) as draft:
             draft.write_bytes(data)
+    save_origins(path, data, parent, settings)
     log.info("%s: the final model is saved in %s", settings.name, path)
     _log_findings(settings, parent, finished.round)
 

@@ -32,6 +32,7 @@ from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.runs.client_buckets import find_federation, open_federation
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lookup import parent_bucket, require_newest_model, run_path
+from fedbucket.reports.runs.saved_origins import state_saved_privacy
 
 _CUSTOM_TASK = (
     'is not a model of the built-in task "table". Load its PyTorch module with fedbucket.load(FILE, TASK), or the '
@@ -129,7 +130,7 @@ def read_file_model(path: Path, described: Path | None = None) -> TableModel:
         return _build_model(data, str(path), settings=None)
     described = described or _find_settings_beside(path)
     if described.suffix == ".toml":
-        return _build_model(data, str(path), read_federation(described))
+        return _build_saved_model(data, path, read_federation(described))
     content = json.loads(described.read_text(encoding="utf-8"))
     is_run_summary = isinstance(content, dict) and "settings" in content
     if not is_run_summary:  # a federation.json
@@ -137,7 +138,7 @@ def read_file_model(path: Path, described: Path | None = None) -> TableModel:
         # Without model 0 to compare with, assume that training has changed the weights.
         has_moved = not initial_model.is_file() or weights_differ(_open_file(initial_model), _open_file(path))
         settings = FederationSettings.from_bytes(described.read_bytes(), str(described))
-        return _build_model(data, str(path), settings, has_moved)
+        return _build_saved_model(data, path, settings, has_moved)
 
     summary = parse_run_summary(content, str(described))
     if summary.has_custom_task:
@@ -150,6 +151,14 @@ def read_file_model(path: Path, described: Path | None = None) -> TableModel:
     if summary.privacy.earlier_training and summary.privacy.statement:
         return replace(model, privacy=summary.privacy.statement)
     return model
+
+
+def _build_saved_model(data: bytes, path: Path, settings: FederationSettings, has_moved: bool = True) -> TableModel:
+    """Return a model for which no run's summary states the earlier training."""
+    model = _build_model(data, str(path), settings, has_moved)
+    if model.privacy == NOT_COVERED:
+        return model
+    return replace(model, privacy=state_saved_privacy(path, data, settings))
 
 
 def _find_settings_beside(model: Path) -> Path:
