@@ -44,7 +44,7 @@ def test_an_agreement_with_a_limit_must_list_none(tmp_path):
 
 def test_a_script_limits_epsilon(tmp_path):
     federation = start(tmp_path, epsilon=4)
-    with pytest.raises(ConsentRefused, match="at most ε = 3.9"):
+    with pytest.raises(ConsentRefused, match=r"at most ε = 3\.9"):
         connect(federation, 3.9)
     for invalid in (0, math.nan, math.inf, "4", True):
         with pytest.raises(SettingsError, match="max_epsilon"):
