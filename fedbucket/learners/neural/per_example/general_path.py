@@ -23,7 +23,7 @@ from fedbucket.learners.neural.per_example.gradients import Gradient
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.layer_inputs import InputObserver, Recorded
 from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
-from fedbucket.learners.neural.per_example.non_raising import INVALID_VALUES, ValueGuard
+from fedbucket.learners.neural.per_example.non_raising import ValueCheck
 from fedbucket.learners.neural.per_example.slots import pin_threads
 from fedbucket.protocol.errors import UnsupportedModel
 
@@ -193,12 +193,8 @@ class GeneralPath:
     def list_gradients(self, inputs: Any, targets: Any) -> list[Tensor]:
         """Return each trained weight's dense gradient in its own dtype. Call this within `run` or `isolate`."""
         with torch.enable_grad():
-            output = call_model(self.model, inputs)
-            guard = ValueGuard()  # torch does not check every label, and a GPU cannot recover from a failed check
-            with guard:
-                loss = self.loss(output, targets)
-            if guard.has_invalid:
-                raise ValueError(f"the loss got an invalid value, such as {INVALID_VALUES}")
+            with ValueCheck():
+                loss = self.loss(call_model(self.model, inputs), targets)
             if not loss.requires_grad:
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
             torch.autograd.backward(loss)  # autograd.grad() fails with reentrant checkpointing

@@ -64,6 +64,41 @@ class ValueGuard(TorchFunctionMode):
         return torch.where(self.has_invalid, torch.nan, result)
 
 
+class _BatchGuard(ValueGuard):
+    """Leaves valid calls as they are, because gradient checkpointing repeats them outside this mode."""
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        if function in REPAIRS and _has_invalid_value(function, args, kwargs):
+            return super().__torch_function__(function, types, args, kwargs)
+        return function(*args, **(kwargs or {}))
+
+
+class ValueCheck(TorchFunctionMode):
+    """Raises ValueError before torch gets an invalid value, for callers that run single examples and catch errors.
+
+    torch's own reaction cannot always be caught: `ctc_loss` corrupts memory, and a GPU becomes unusable.
+    """
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        """Handle one call of a torch function."""
+        if function in REPAIRS and _has_invalid_value(function, args, kwargs):
+            raise ValueError(f"{function.__name__} got a value out of range: look for {INVALID_VALUES}")
+        return function(*args, **(kwargs or {}))
+
+
+def _has_invalid_value(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Any) -> bool:
+    with torch.no_grad():
+        repair = REPAIRS[function](name_arguments(function, args, kwargs or {}))
+    try:
+        return repair is not None and bool(repair.is_invalid.any())
+    except RuntimeError:  # the task uses `vmap` itself, under which no value can be read
+        return False
+
+
 @contextmanager
 def guard_values() -> Iterator[ValueGuard]:
     """Within this context, losses, embeddings, `one_hot` and distributions do not raise for invalid values."""
@@ -78,7 +113,8 @@ def nan_instead_of_errors() -> Iterator[None]:
 
     A loss gets no gradient from a row with such a value. An index beyond its embedding gives NaN.
     """
-    with guard_values() as guard:
+    guard = _BatchGuard()
+    with skip_distribution_checks(), guard:
         yield
     if guard.has_invalid:
         log.warning("Examples with invalid values count as 0. Look for %s", INVALID_VALUES)

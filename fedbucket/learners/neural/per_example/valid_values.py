@@ -6,7 +6,6 @@ A wrong shape or dtype is the same for all examples, and is left for torch to re
 
 import inspect
 from collections.abc import Callable, Mapping
-from functools import cache
 from typing import Any, NamedTuple
 
 import torch
@@ -27,10 +26,9 @@ class Repair(NamedTuple):
 
 def name_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Arguments) -> Arguments:
     """Return the arguments of a call to a function in `REPAIRS`, by name."""
-    return {**dict(zip(_list_parameters(function), args, strict=False)), **kwargs}
+    return {**dict(zip(_PARAMETERS[function], args, strict=False)), **kwargs}
 
 
-@cache
 def _list_parameters(function: Callable[..., Any]) -> tuple[str, ...]:
     if function is functional.one_hot:  # a built-in, without a signature
         return ("input", "num_classes")
@@ -99,7 +97,7 @@ def _repair_gaussian(call: Arguments) -> Repair | None:
 
 
 def _repair_ctc(call: Arguments) -> Repair:
-    """Give an invalid sequence an empty target. torch would read outside its memory for a label beyond the classes."""
+    """Give an invalid sequence an empty target. torch would corrupt its memory for a label beyond the classes."""
     scores = call["log_probs"]  # shape (steps, n, classes), or (steps, classes)
     targets = call["targets"]
     steps = torch.as_tensor(call["input_lengths"], device=targets.device)
@@ -152,3 +150,4 @@ REPAIRS: dict[Callable[..., Any], Callable[[Arguments], Repair | None]] = {
 }
 if hasattr(functional, "linear_cross_entropy"):  # older versions of torch lack it
     REPAIRS[functional.linear_cross_entropy] = _repair_cross_entropy
+_PARAMETERS = {function: _list_parameters(function) for function in REPAIRS}

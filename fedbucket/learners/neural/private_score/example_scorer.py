@@ -19,7 +19,7 @@ from fedbucket.learners.neural.data.hugging_face import call_on_output
 from fedbucket.learners.neural.data.object_graph import replace_tensors
 from fedbucket.learners.neural.data.structures import call_model, list_tensors
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
-from fedbucket.learners.neural.per_example.non_raising import guard_values
+from fedbucket.learners.neural.per_example.non_raising import ValueCheck, guard_values
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.private_score.class_probe import ClassProbe
 from fedbucket.learners.neural.private_score.own_scores import join_scores, order_scores
@@ -122,9 +122,10 @@ class ExampleScorer:
 
     @torch.no_grad()
     def _apply(self, inputs: Any, targets: Any) -> Floats | _Prediction:
-        output = call_model(self._general.model, inputs)
-        if self._scores is not None:
-            return order_scores(call_on_output(self._scores, output, targets), self._names)
+        with ValueCheck():
+            output = call_model(self._general.model, inputs)
+            if self._scores is not None:
+                return order_scores(call_on_output(self._scores, output, targets), self._names)
         outputs = find_scores(output)
         if not isinstance(outputs, Tensor) or not isinstance(targets, Tensor):
             raise TaskError(_NO_MEASURE)

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
 
 from fedbucket import Standardize
@@ -169,3 +170,23 @@ def test_an_invalid_input_counts_as_a_wrong_prediction(encode):
     task = make_task(model=lambda: Lookup(1, 3), data=lambda *_: None)
     slots = np.array([*range(6), *[PADDING_SLOT] * 10])
     assert count_correct(task, Lookup(1, 3), TensorDataset(with_label(9), with_label(0)), "cpu", slots) == 5
+
+
+def test_a_loss_inside_the_model_is_checked_too():
+    class Transcriber(nn.Linear):
+        def forward(self, inputs, labels):
+            return {"loss": ctc(super().forward(inputs), labels[:, None])}
+
+    rows = [{"inputs": INPUTS[0], "labels": label} for label in torch.tensor([1, 9])]
+    without, with_row = (train("one step", dataset, lambda: Transcriber(3, 3)) for dataset in (rows[:1], rows))
+    assert without.any()
+    np.testing.assert_array_equal(with_row, without)
+
+
+@pytest.mark.parametrize("method", ["one step", "client"])
+def test_a_loss_may_use_gradient_checkpointing(method):
+    def loss(output, labels):
+        return checkpoint(functional.cross_entropy, output, labels, use_reentrant=False)
+
+    dataset = TensorDataset(INPUTS, LABELS)
+    np.testing.assert_allclose(train(method, dataset, loss=loss), train(method, dataset), atol=1e-6)
