@@ -200,7 +200,13 @@ def run(
     return finished_run
 
 
-def connect(client: str | Path = "client.toml", study: str | None = None, *, quiet: bool = False) -> "Connection":
+def connect(
+    client: str | Path = "client.toml",
+    study: str | None = None,
+    *,
+    quiet: bool = False,
+    max_epsilon: float | None = None,
+) -> "Connection":
     """Take part in a study with `trainer = "external"` from your own training loop.
 
     Use the connection in a `with` block. Under secure aggregation, the end of the block waits until the site has helped
@@ -210,9 +216,11 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
         client: the organisation's client.toml.
         study: the study's name. By default, it is the site's only unfinished study, or else the one that ended last.
         quiet: print only warnings, and no progress, on standard error.
+        max_epsilon: refuse a study with a larger ε, or without differential privacy, even if the site has approved it.
+            The limit applies at the study's δ, and at the δ of the site's budget.
 
     Raises:
-        FedbucketError: the settings are invalid, or the client has agreed to no such study.
+        FedbucketError: the settings are invalid, the client has agreed to no such study, or it exceeds `max_epsilon`.
 
     Example:
         with fedbucket.connect("client.toml") as client:
@@ -229,7 +237,7 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
             print(f"{line}\n", end="", file=sys.stderr)  # one write, because several sites may share a terminal
 
     with wrap_user_errors():
-        return Connection(Path(client), study, show_progress, RoundLines)
+        return Connection(Path(client), study, show_progress, RoundLines, max_epsilon=max_epsilon)
 
 
 def open(run: str | Path, federation: str | None = None) -> "Run":  # noqa: A001 - always called as fedbucket.open

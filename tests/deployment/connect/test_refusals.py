@@ -9,7 +9,6 @@ import torch
 
 import fedbucket
 from fedbucket.deployment.connect import connection, selection
-from fedbucket.deployment.connect.connection import Connection
 from fedbucket.deployment.connect.refusals import require_epsilon_within
 from fedbucket.local.emulators.functions import format_toml
 from fedbucket.protocol.errors import ConsentRefused, SettingsError, TaskError
@@ -30,7 +29,7 @@ def start(folder, edit=lambda text: text, **options):
 
 
 def connect(federation, limit):
-    return Connection(federation.file(), None, print, max_epsilon=limit)
+    return fedbucket.connect(federation.file(), quiet=True, max_epsilon=limit)
 
 
 def test_an_agreement_with_a_limit_must_list_none(tmp_path):
