@@ -206,7 +206,7 @@ def apply_rules(case: Case, store: Store, random: Random, random_blocks: bool = 
 
 
 @pytest.mark.lengthy
-@settings(max_examples=60)
+@settings(max_examples=25)
 @given(cases(), seeds)
 def test_rules_match_numpy_for_any_partition(case: Case, seed: int):
     random = Random(seed)

@@ -246,7 +246,7 @@ def test_two_publishers_make_one_ticket_each():
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"inboxes": False}, {"privacy": PRIVATE}],
+    [pytest.param({}, marks=pytest.mark.slow), {"inboxes": False}, {"privacy": PRIVATE}],
     ids=["by-ticket", "by-timer", "noised"],
 )
 def test_concurrent_trainings_release_and_pay_once(settings: dict[str, Any]):

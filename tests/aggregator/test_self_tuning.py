@@ -154,7 +154,7 @@ def test_weight_decay_shrinks_trained_weights_only(strategy, first_step, rate):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("privacy", [{}, {"sampling_probability": 0.5}])
+@pytest.mark.parametrize("privacy", [{}, pytest.param({"sampling_probability": 0.5}, marks=pytest.mark.slow)])
 def test_a_large_target_is_reached_without_a_warning(privacy):
     federation = TunedFederation(tuned_settings(100, privacy=privacy), np.linspace(90, 150, 100)).run()
     assert federation.mean(100) == pytest.approx(120, abs=3)

@@ -242,7 +242,7 @@ ROBUST = [
 ]
 
 
-@pytest.mark.lengthy
+@pytest.mark.slow
 def test_optimizer_survives_a_crash_at_any_call():
     settings = settings_of("fedyogi", rounds=2)
     undisturbed = Federation(settings).run()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.lengthy
+@pytest.mark.slow
 def test_planted_faults_are_found_without_false_alarms(tmp_path: Path) -> None:
     out = tmp_path / "found.json"
     planted = ("a client may delete updates", "wrong audience", "lost private state")

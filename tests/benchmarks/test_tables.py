@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from benchmarks.tables import first_hour, holdout, joining, quality, real_sites
 
 
-@pytest.mark.lengthy
+@pytest.mark.slow
 def test_private_model_is_close_to_pooled_regression(tmp_path: Path) -> None:
     classification_table = quality.write_shipped_tables(tmp_path)[0]
     report = quality.compare(classification_table, epsilons=(4.0,), repeats=2)

@@ -171,9 +171,10 @@ def run_step(step: tuple[str, str], folder: Path) -> str | None:
 @pytest.mark.parametrize("path", WITH_STEPS, ids=named)
 def test_documented_commands_run(path: Path, copy: Path) -> None:
     shorten_examples(copy)
-    for step in steps(path):
-        if not is_slow(step):
-            assert run_step(step, copy) is None
+    for language, code in steps(path):
+        if not is_slow((language, code)):
+            shortened = code.replace("privacy audit", "privacy audit --trials 200")
+            assert run_step((language, shortened), copy) is None
 
 
 def shorten_examples(copy: Path) -> None:

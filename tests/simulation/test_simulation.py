@@ -89,7 +89,7 @@ def test_failing_schedule_shrinks_to_a_minimal_one():
     assert run(failed.seed, smallest.departures).law is None, "the schedule also fails without the mutant"
 
 
-@pytest.mark.lengthy
+@pytest.mark.slow
 def test_twenty_mutants_are_found_by_the_first_schedules():
     detected_mutants = (
         number

@@ -89,6 +89,7 @@ def skewed_rows(count, generator):
     return columns_of(**labs, gains=gains, level=generator.normal(-3e5, 2e3, count), y=generator.random(count) < 0.4)
 
 
+@pytest.mark.sampled
 @pytest.mark.lengthy
 @pytest.mark.parametrize("method", [1, 2])
 @pytest.mark.parametrize(

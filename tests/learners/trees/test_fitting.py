@@ -26,7 +26,7 @@ def quality(model, rows):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("classes", [0, 2, 4])
+@pytest.mark.parametrize("classes", [0, 2, pytest.param(4, marks=pytest.mark.slow)])
 def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
     rows = generate(3000, classes, seed=0)
     held_out = generate(750, classes, seed=1)

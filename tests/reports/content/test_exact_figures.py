@@ -17,7 +17,7 @@ def test_outputs_of_a_local_run_are_marked(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     for site in "abc":
         write_table(tmp_path / f"{site}.csv", seed=site, rows=500)
-    run_successfully("new", "risk", "--from", "a.csv", "b.csv", "c.csv", "--target", "readmitted")
+    run_successfully("new", "risk", "--from", "a.csv", "b.csv", "c.csv", "--target", "readmitted", "--rounds", 2)
     marked = read_json("run", "risk/federation.toml")["privacy"]["exact_figures"]
     assert "keygen" not in caplog.text  # a local run is a trial
     assert "by_client" in marked

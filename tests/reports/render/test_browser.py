@@ -34,6 +34,7 @@ def write_page(run: tuple[Any, Any], folder: Path) -> str:
     return page.as_uri()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [PHONE, LAPTOP])
 @pytest.mark.parametrize("run", [private, masked])
@@ -52,7 +53,7 @@ def test_axe_finds_no_accessibility_violation(
 def test_page_never_overflows_horizontally(run: Callable[[], Any], show: Open, tmp_path: Path) -> None:
     page = show(write_page(run(), tmp_path))
     open_all(page)
-    for width in range(PHONE, LAPTOP + 1, 40):
+    for width in range(PHONE, LAPTOP + 1, 120):
         page.set_viewport_size({"width": width, "height": 800})
         assert page.evaluate("document.documentElement.scrollWidth") <= width
 

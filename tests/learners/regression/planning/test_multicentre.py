@@ -371,6 +371,7 @@ def simulate_cluster_trial(rows=1500):
     return frame.assign(treated=(frame.site == "c").astype(int))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("site_effects", [None, False, True])
 @pytest.mark.parametrize("private", [False, True])
 @pytest.mark.parametrize("fields", [*FAMILIES.values(), GLM | {"family": "poisson", "bounds": (0, 1)}])
