@@ -181,9 +181,10 @@ def _plan_study(
         return oldest_variant
     plan = partial(plan_statistics_study, settings, epsilon, baseline, per_site=per_site, only_counts=only_counts)
     # The first option affects only exact studies, and the second only private ones.
-    previous_variant = plan(separates_missing=False, inherits_range_method=True)
-    if has_started(previous_variant):
-        return previous_variant
+    older_variant = plan(separates_missing=False, inherits_range_method=True, inherits_reading=True)
+    for variant in (older_variant, plan(inherits_reading=True)):
+        if has_started(variant):
+            return variant
     return plan()
 
 

@@ -122,6 +122,7 @@ def plan_statistics_study(
     only_counts: bool = False,
     separates_missing: bool = True,
     inherits_range_method: bool = False,
+    inherits_reading: bool = False,
 ) -> Counting:
     """Return the statistics study for the federation of `settings`, at this ε and the federation's δ.
 
@@ -135,6 +136,7 @@ def plan_statistics_study(
         only_counts: count the eligible rows, and describe no column.
         separates_missing: whether an exact table counts missing values apart from unlisted levels.
         inherits_range_method: keep the federation's `table.range_method`, instead of taking the newest.
+        inherits_reading: skip empty lines only if the federation does so.
 
     Raises:
         SettingsError: there is no [table], or the federation's privacy mechanism does not add noise to sums once per
@@ -161,6 +163,9 @@ def plan_statistics_study(
     _remove_learned_ranges(content["table"], table.learned)
     if method > 1 and not inherits_range_method:
         choose_range_method(content["table"], is_private=guarantee is not None)
+    has_chosen_reading = inherits_reading or "skip_empty_lines" in table.model_fields_set
+    if method > 1 and table.version > 1 and not has_chosen_reading:
+        content["table"]["skip_empty_lines"] = True
     if guarantee is None and separates_missing and not only_counts:
         content["table"] = add_missing_levels(content["table"])
         table = _with_levels(table, content["table"]["columns"])

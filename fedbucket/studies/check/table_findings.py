@@ -118,7 +118,8 @@ class TableFindings:
         # No row is left to train on, but a model that is fitted from sums can still send empty sums.
         if not settings.uses_sums:
             return False
-        return counts_as_read.rows > 0 or settings.uses_dp  # with DP, even an empty table fits
+        has_lines = counts_as_read.rows > 0 or counts_as_read.has_only_empty_lines
+        return has_lines or settings.uses_dp  # with DP, even an empty table fits
 
     @property
     def epsilon_of_most_rows(self) -> float | None:

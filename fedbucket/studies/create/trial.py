@@ -329,6 +329,7 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposa
         raise RequestError("task", f"this kind of study reads {proposal.table.target!r} for a {proposal.table.task}")
 
     table = proposal.table.model_copy(update=choose_methods(proposal.table.model, proposal.table.version))
+    table = table.without_empty_lines()
     if scope.include and not table.uses_sums:
         raise RequestError("include", f"the {table.model} model takes no criteria: choose another, or filter the files")
     criteria = with_criteria(table, scope.include or ()).include
@@ -378,7 +379,7 @@ def declared_examples(file: Path | str, checked: Checked, table: Table, unit: st
     """
     rows = checked.trained_persons if unit == "person" else checked.trained
     if not rows and table.uses_sums:
-        rows = checked.rows
+        rows = 1 if checked.has_only_empty_lines else checked.rows
     if not rows:
         included = " that meet the inclusion criteria" if table.include else ""
         raise TaskError(f"{file}: expected rows with a value in {table.target!r}{included}, got none to train on")

@@ -297,6 +297,7 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
         is_private: whether the study has differential privacy. The parent can see a refusal, so the check then uses
             `judge_table`, whose verdict cannot be made to reveal whether one person is present.
     """
+    table = table.without_empty_lines()  # an invitation omits that setting, which older members would refuse
     settings = draft.table_settings
     if in_bucket(settings.data):
         data = settings.data

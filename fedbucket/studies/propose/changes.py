@@ -33,6 +33,7 @@ _SETTING_NAMES = {
     "table.target": "The predicted column",
     "table.person": "The column that identifies a person",
     "table.noun": "The word for one row",
+    "table.skip_empty_lines": "The skipping of lines without any value",
     "table.survival.grid": "The time grid",
 }
 # A study's review shows its name, member list and purpose separately, so `find_changes` leaves them out.

@@ -83,6 +83,11 @@ OPTIONAL: Sequence[OptionalFeature] = (
         ("train.auto_rates",),
         consequence="All weights then have train.learning_rate, whose default can erase pretrained ones.",
     ),
+    OptionalFeature(
+        "the skipping of lines without any value",
+        ("table.skip_empty_lines",),
+        consequence="Counts and baseline tables may then take such lines for rows: each site should delete them.",
+    ),
     OptionalFeature("pairwise interactions", ("table.pairs",)),
     OptionalFeature("the effect per site", ("table.site_effects",)),
     OptionalFeature("the floor of 0 for predictions", ("table.never_negative",)),
@@ -121,24 +126,29 @@ def adapt_to_older_parties(
         return settings, []
     oldest = min(outdated.values(), key=parse_version)
     optional = [feature for feature in OPTIONAL if set(feature.paths).isdisjoint(chosen)]
+    optional = [feature for feature in optional if _has_feature(settings, feature)]
     for removed_count in range(1, len(optional) + 1):
         for features in combinations(optional, removed_count):
             with suppress(SettingsError):  # another setting may need one of these features
-                reduced = _leave_out(settings, features)
+                reduced = validate(FederationSettings, _strip_features(settings, features), settings.name)
                 if not is_older(oldest, required_version(reduced)):
                     return reduced, [_warn_of_dropped_features(features, outdated, liveness.required_version)]
     return settings, []
 
 
-def _leave_out(settings: FederationSettings, features: Sequence[OptionalFeature]) -> FederationSettings:
-    content = json.loads(settings.to_bytes())
+def _has_feature(settings: FederationSettings, feature: OptionalFeature) -> bool:
+    return _strip_features(settings, [feature]) != _strip_features(settings, [])
+
+
+def _strip_features(settings: FederationSettings, features: Sequence[OptionalFeature]) -> dict[str, Any]:
+    content: dict[str, Any] = json.loads(settings.to_bytes())
     for feature in features:
         if feature.strip is not None:
             feature.strip(content)
         else:
             for path in feature.paths:
                 _delete(content, path)
-    return validate(FederationSettings, content, settings.name)
+    return content
 
 
 def _delete(content: dict[str, Any], path: str) -> None:

@@ -21,7 +21,7 @@ from fedbucket.tables.checks.row_groups import RowGroups
 from fedbucket.tables.formats.cells import cell_to_level, is_absent, is_identifier_name
 from fedbucket.tables.formats.raw import RawColumn, Skipped
 from fedbucket.tables.formats.reading import Block, read_column_names
-from fedbucket.tables.formats.sources import RawBlock, declaration_of, locate_columns, read_names
+from fedbucket.tables.formats.sources import RawBlock, declaration_of, locate_columns, read_names, read_raw
 from fedbucket.tables.rows.encoding import has_target, is_included, parse_level_indices, parse_values, range_ends
 from fedbucket.tables.rows.parsing import ParsedCells, read_blocks
 from fedbucket.tables.schema.persons import hash_identifiers, names_person
@@ -78,6 +78,7 @@ class Checked(Document):
         unidentified: the number of rows that lack a person's identifier; None if no column names persons.
         raw_durations: the columns that the file stores as durations, and for which neither the study sets a unit of
             time nor the site a conversion factor.
+        has_only_empty_lines: whether the file has lines below its header, but none with a value.
     """
 
     missing_columns: tuple[str, ...]
@@ -100,6 +101,7 @@ class Checked(Document):
     contents: dict[bytes, int] = Field(default_factory=dict, exclude=True)
     unidentified: int | None = Field(None, exclude=True)
     raw_durations: tuple[str, ...] = Field((), exclude=True)
+    has_only_empty_lines: bool = Field(default=False, exclude=True)
 
     @property
     def indistinguishable(self) -> int:
@@ -163,6 +165,7 @@ def check(
         skipped_lines=tuple(malformed.line for malformed in skipped),
         persons=identifier_counts[table.person].distinct if table.person else None,
         unidentified=unidentified,
+        has_only_empty_lines=table.skip_empty_lines and not counts["rows"] and any(read_raw(path, wanted)),
     )
 
 

@@ -176,6 +176,6 @@ def take_survey(source: Source, names: Sequence[str], files: int = 1) -> Survey:
     survey = Survey({name: Counter() for name in names}, files=files)
     if names:
         survey.is_large = files > 1 or is_large(source, len(names))
-        for block in read_raw(source, names, survey.skipped):
+        for block in read_raw(source, names, survey.skipped, skip_empty=True):
             survey.add_block(block)
     return survey

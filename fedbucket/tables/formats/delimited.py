@@ -99,6 +99,16 @@ def _cell_pattern(separator: str) -> re.Pattern[str]:
     return re.compile(rf"{space}(?:{quoted_cell}|{bare_cell})")
 
 
+@lru_cache
+def _empty_line_pattern(separator: str, quoting: bool) -> re.Pattern[str]:
+    """Return the pattern of a line whose cells hold only white space, with the line break before it."""
+    space = r"[^\S\n]"
+    fillers = [re.escape(separator), space]
+    if quoting:
+        fillers.append(f'"{space}*+"(?!")')
+    return re.compile(rf"\n(?:{'|'.join(fillers)})*+(?=\n)")
+
+
 def split_row(line: str, separator: str, quoting: bool = True) -> list[str] | str:
     """Return the cells of a row; "open" if a quoted cell is not closed; "stray" if text follows a closing quote."""
     if not quoting or '"' not in line:
@@ -183,7 +193,7 @@ def _name_other_format(line: str) -> str | None:
     return None
 
 
-def open_delimited(path: Path, declared: FileFormat) -> RawTable:
+def open_delimited(path: Path, declared: FileFormat, *, skip_empty: bool = False) -> RawTable:
     """Open a text table; raises TaskError if it has no header."""
     with open_text(path, declared.encoding) as file:
         names, separator, _ = _read_header(path, file, declared)
@@ -193,7 +203,7 @@ def open_delimited(path: Path, declared: FileFormat) -> RawTable:
         skipped.clear()
         with path.open("rb") as stored, open_text(path, declared.encoding, stored) as file:
             _, _, header_line = _read_header(path, file, declared)
-            splitter = _RowSplitter(path, declared, separator, len(names), header_line, skipped)
+            splitter = _RowSplitter(path, declared, separator, len(names), header_line, skipped, skip_empty)
             for text in _read_chunks(path, file):
                 yield splitter.split(text, positions)
                 advance(stored.tell() / max(path.stat().st_size, 1))
@@ -225,10 +235,18 @@ class _RowSplitter:
         width: the number of columns in the header.
         header_line: the number of the header's last line.
         skipped: receives the malformed lines that are left out.
+        skip_empty: whether a line without any value is no row, if the table has several columns.
     """
 
     def __init__(
-        self, path: Path, declared: FileFormat, separator: str, width: int, header_line: int, skipped: list[Skipped]
+        self,
+        path: Path,
+        declared: FileFormat,
+        separator: str,
+        width: int,
+        header_line: int,
+        skipped: list[Skipped],
+        skip_empty: bool,
     ) -> None:
         self._path = path
         self._declared = declared
@@ -236,6 +254,7 @@ class _RowSplitter:
         self._width = width
         self._line_number = header_line
         self._skipped = skipped
+        self._empty_line = _empty_line_pattern(separator, declared.quoting) if skip_empty and width > 1 else None
         self._pending: list[str] = []  # the lines of a row whose quoted cell is not closed yet
         self._pending_size = 0
         self._blank_lines = 0
@@ -247,7 +266,8 @@ class _RowSplitter:
         if self._width > 1 and not self._pending and find_spec("pyarrow"):
             from fedbucket.tables.formats.arrow import split_lines
 
-            columns = split_lines(text, self._separator, self._declared.quoting, self._width, positions)
+            lines = self._without_empty_lines(text)
+            columns = split_lines(lines, self._separator, self._declared.quoting, self._width, positions)
             if columns:  # None if Arrow cannot split the chunk, for example because a line is malformed
                 self._line_number += text.count("\n")
                 return columns
@@ -263,6 +283,13 @@ class _RowSplitter:
         if self._pending:
             raise self._unclosed_quote_error()
 
+    def _without_empty_lines(self, lines: str) -> str:
+        """Remove the empty lines, if they are no rows. Both ways of splitting use this, so that they always agree."""
+        if self._empty_line is None:
+            return lines
+        remaining, removed = self._empty_line.subn("", f"\n{lines}")
+        return remaining.removeprefix("\n") if removed else lines
+
     def _parse_line(self, line: str) -> Iterator[list[str]]:
         """Yield the row that this line completes, if any.
 
@@ -271,6 +298,8 @@ class _RowSplitter:
         self._line_number += 1
         if self._pending and _INSIDE_QUOTES.fullmatch(line):
             self._continue_row(line)
+            return
+        if not self._pending and not self._without_empty_lines(f"{line}\n"):
             return
         is_blank_between_rows = not self._pending and not line.strip(" ")
         if is_blank_between_rows:

@@ -151,7 +151,7 @@ def _is_parquet(path: Path, head: bytes) -> bool:
     return head.startswith(b"PAR1")
 
 
-def open_file(path: Path, declared: FileFormat) -> RawTable:
+def open_file(path: Path, declared: FileFormat, *, skip_empty: bool = False) -> RawTable:
     """Open one file; raises TaskError, also if its format needs a library that is not installed."""
     kind = detect_kind(path)
     if kind == "images":
@@ -162,11 +162,11 @@ def open_file(path: Path, declared: FileFormat) -> RawTable:
 
         table = open_parquet(path)
     elif kind == "workbook":
-        table = workbooks.open_workbook(path, declared)
+        table = workbooks.open_workbook(path, declared, skip_empty=skip_empty)
     elif kind == "statistical":
-        table = workbooks.open_statistical(path, declared)
+        table = workbooks.open_statistical(path, declared, skip_empty=skip_empty)
     else:
-        table = open_delimited(path, declared)
+        table = open_delimited(path, declared, skip_empty=skip_empty)
     require_readable_width(path, len(table.names))
     return replace(table, names=tidy_names(table.names))
 
@@ -237,11 +237,15 @@ def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFo
     return positions
 
 
-def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] | None = None) -> Iterator[RawBlock]:
+def read_raw(
+    source: str | Path, wanted: Sequence[str], skipped: list[Skipped] | None = None, *, skip_empty: bool = False
+) -> Iterator[RawBlock]:
     """Yield the wanted columns of all shards, in blocks of rows.
 
     Args:
         skipped: receives the malformed lines that were left out.
+        skip_empty: leave out the lines that have no value in any of the file's columns. Parquet files, and files of
+            one column, keep all rows.
 
     Raises:
         TaskError: a file is malformed, lacks a wanted column, or has it twice.
@@ -255,7 +259,7 @@ def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] |
     with track_reading(path, total_bytes) as advance:
         for shard, size in sizes.items():
             advance_shard = partial(_report_shard_progress, advance, bytes_done, size, total_bytes)
-            yield from _read_shard(path, shard, wanted, declaration_of(source), skipped, advance_shard)
+            yield from _read_shard(path, shard, wanted, declaration_of(source), skipped, advance_shard, skip_empty)
             bytes_done += size
 
 
@@ -271,9 +275,10 @@ def _read_shard(
     declared: FileFormat,
     skipped: list[Skipped] | None,
     advance: Advance,
+    skip_empty: bool,
 ) -> Iterator[RawBlock]:
     """Yield the wanted columns of one file of the table at `path`. A Hive partition becomes a constant column."""
-    table = open_file(shard, declared)
+    table = open_file(shard, declared, skip_empty=skip_empty)
     partitions = {name: value for name, value in _parse_partitions(path, shard).items() if name not in table.names}
     header = [*table.names, *partitions]
     stored_positions = {}

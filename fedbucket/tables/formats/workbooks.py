@@ -5,7 +5,7 @@ yields the columns at `positions` in blocks of rows, and reports its progress fr
 """
 
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ STATISTICAL = {".sav": "sav", ".zsav": "sav", ".dta": "dta", ".sas7bdat": "sas7b
 _ZIP_SIGNATURE = b"PK\x03\x04"
 _OLD_EXCEL_SIGNATURE = b"\xd0\xcf\x11\xe0"
 _MAX_SCALE_POINTS = 101  # a column with more distinct numbers is a measurement
+_SCANNED_COLUMNS = 16  # the columns that are loaded at a time, in search of rows without any value
 
 
 def is_workbook(path: Path, head: bytes) -> bool:
@@ -77,7 +78,11 @@ def _find_first_nonempty_row(rows: Sequence[Sequence[Any]]) -> int | None:
     return None
 
 
-def open_workbook(path: Path, declared: FileFormat) -> RawTable:
+def _has_value(cell: Any) -> bool:
+    return bool(typed_text(cell).strip())
+
+
+def open_workbook(path: Path, declared: FileFormat, *, skip_empty: bool = False) -> RawTable:
     """Open the declared sheet of a workbook; raises TaskError."""
     rows = read_sheet(path, declared.sheet)[declared.title_lines :]
     header_index = _find_first_nonempty_row(rows)
@@ -88,12 +93,14 @@ def open_workbook(path: Path, declared: FileFormat) -> RawTable:
         for start in range(header_index + 1, len(rows), BLOCK_ROWS):
             advance(start / len(rows))
             block = rows[start : start + BLOCK_ROWS]
+            if skip_empty and len(rows[header_index]) > 1:
+                block = [row for row in block if any(map(_has_value, row))]
             yield [TypedCells([row[position] for row in block]) for position in positions]
 
     return RawTable(list(map(typed_text, rows[header_index])), read)
 
 
-def open_statistical(path: Path, declared: FileFormat) -> RawTable:
+def open_statistical(path: Path, declared: FileFormat, *, skip_empty: bool = False) -> RawTable:
     """Open an SPSS, Stata or SAS file; raises TaskError. The file's own missing-value codes become empty cells."""
     require_library(path, "pyreadstat", "stats-files")
     import pyreadstat
@@ -112,6 +119,10 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
         wanted = [names[position] for position in positions]
         distinct_names = list(dict.fromkeys(wanted))
         values, metadata = load(usecols=distinct_names)
+        if skip_empty and len(names) > 1:
+            empty_rows = _find_empty_rows(load, names, rows=len(values[wanted[0]]))
+            for name, cells in values.items():
+                values[name] = [cell for row, cell in enumerate(cells) if row not in empty_rows]
         labels = metadata.variable_value_labels if declared.value_labels else {}
         num_rows = len(values[wanted[0]])
         for start in range(0, num_rows, BLOCK_ROWS):
@@ -120,6 +131,18 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
             yield [_label_cells(values[name][rows], labels.get(name, {})) for name in wanted]
 
     return RawTable(names, read)
+
+
+def _find_empty_rows(load: Callable[..., Any], names: Sequence[str], rows: int) -> set[int]:
+    """Return the rows of a statistical file that have no value in any column. The first columns usually decide."""
+    empty_rows = set(range(rows))
+    for start in range(0, len(names), _SCANNED_COLUMNS):
+        values, _ = load(usecols=names[start : start + _SCANNED_COLUMNS])
+        for cells in values.values():
+            empty_rows = {row for row in empty_rows if not _has_value(cells[row])}
+        if not empty_rows:
+            break
+    return empty_rows
 
 
 def _label_cells(values: Sequence[Any], labels: dict[Any, str]) -> RawColumn:

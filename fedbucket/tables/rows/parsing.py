@@ -96,12 +96,12 @@ def read_blocks(
     else:
         max_rows = count_rows_in_memory(len(set(wanted)))
         check_after_rows = max_rows // 8
-    for raw in read_raw(source, wanted, skipped):
+    for raw in read_raw(source, wanted, skipped, skip_empty=table.skip_empty_lines):
         rows_before = rows
         rows += max(map(len, raw.columns.values()), default=0)  # all columns of a block have the same length
         crosses_threshold = rows_before <= check_after_rows < rows
         if crosses_threshold:
-            check_row_limit(source, wanted[0], max_rows)
+            check_row_limit(source, wanted[0], max_rows, skip_empty=table.skip_empty_lines)
         if observe is not None:
             observe(raw)
         yield parse_raw(table.columns, raw, declaration_of(source))
@@ -113,10 +113,12 @@ def count_rows_in_memory(columns: int) -> int:
 
 
 @renamed_arguments(most="max_rows")
-def check_row_limit(source: str | Path, column: str, max_rows: int, remedy: str = "export fewer") -> None:
+def check_row_limit(
+    source: str | Path, column: str, max_rows: int, remedy: str = "export fewer", *, skip_empty: bool = False
+) -> None:
     """Count the rows without storing them; raises LimitExceeded as soon as there are more than `max_rows`."""
     rows = 0
-    for raw in read_raw(source, [column]):
+    for raw in read_raw(source, [column], skip_empty=skip_empty):
         rows += len(raw.columns[column])
         if rows <= max_rows:
             continue

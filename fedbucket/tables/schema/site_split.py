@@ -184,7 +184,7 @@ def format_parquet(table: Any) -> bytes:
 
 def _read_column(source: Source, name: str) -> RawColumn:
     texts: list[str] = []
-    for block in read_raw(source, [name]):
+    for block in read_raw(source, [name], skip_empty=True):
         texts += block.columns[name].texts()
     return RawColumn(texts)
 
@@ -215,7 +215,7 @@ def _divide_on_disk(
         files = [_open_site_file(path, separator) for path in paths]
         for file in files:
             stack.callback(file.close)
-        for block in read_raw(detection.source, whole.names):
+        for block in read_raw(detection.source, whole.names, skip_empty=True):
             rows = pa.table({name: _to_array(block.columns[name], is_text=bool(separator)) for name in whole.names})
             site_of_row = assign_sites(block.columns[column])
             assigned_sites = site_of_row[site_of_row != _NO_SITE]
@@ -267,7 +267,7 @@ def _load(source: Source, names: Sequence[str]) -> Any:
         positions = {name: position for position, name in enumerate(read_names(source))}
         with parquet.ParquetFile(source, coerce_int96_timestamp_unit="ms") as file:
             return file.read().select([positions[name] for name in names])
-    blocks = [block.columns for block in read_raw(source, names)]
+    blocks = [block.columns for block in read_raw(source, names, skip_empty=True)]
     if not blocks:
         raise TaskError(f"{source}: expected rows, got only a header")
     columns = {}

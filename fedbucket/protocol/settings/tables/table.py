@@ -61,6 +61,8 @@ class Table(ModelSections):
     New studies use "secret", which decides by a hash with each site's own key. The other two rules exist only so that
     studies that have already started can finish.
     """
+    skip_empty_lines: bool = Field(default=False, exclude_if=lambda skips: not skips)
+    """Whether a line without any value is no row. Studies that started without this setting count such lines."""
     task: Literal["classification", "regression"]
     target: Text
     """The column that the model predicts."""
@@ -311,6 +313,10 @@ class Table(ModelSections):
         """Return the table without its noun, and its columns' labels and units. They do not affect a fit."""
         columns = {name: without_labels(column) for name, column in self.columns.items()}
         return self.model_copy(update={"noun": None, "columns": columns})
+
+    def without_empty_lines(self) -> "Table":
+        """Return the table as a new study reads it. Version 1 skips empty lines without the setting."""
+        return self.model_copy(update={"skip_empty_lines": self.version > 1})
 
     def included_levels(self, name: str) -> list[int]:
         """Return the indices of a category's levels that the inclusion criteria admit."""

@@ -102,6 +102,8 @@ def _name_conflicts(table: Table) -> Iterator[str]:
 def _version_conflicts(table: Table) -> Iterator[str]:
     if table.holdout != "divided" and table.version == 1:  # "divided" is the default
         yield "table.holdout: needs table.version = 2"
+    if table.skip_empty_lines and table.version == 1:
+        yield "table.skip_empty_lines: needs table.version = 2"
     if table.person is not None and table.version == 1:
         yield "table.person: needs table.version = 2"
     for name, column in table.columns.items():
