@@ -2,6 +2,8 @@
 
 from collections.abc import Collection
 
+import numpy as np
+
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.nodes import KNOTS
 from fedbucket.learners.prediction.hidden_ranges import is_hidden
@@ -43,6 +45,9 @@ def estimate_usual_shares(model: AdditiveModel, closed: Collection[str], noise_r
         shares = term.shares(model.mass)
         noise_share = min(noise_rows / max(model.mass[term.nodes].sum(), 1.0), _MAX_NOISE_SHARE)
         if isinstance(term.column, Category):
+            if "" in term.column.levels:
+                empty_share = float(np.clip(shares[term.column.levels.index("")], 0, 1))
+                usual[term.name, "empty"] = empty_share + (1 - empty_share) * noise_share / 2
             if term.name not in closed:
                 usual[term.name, "unknown"] = usual[term.name, "missing"] = float(shares[-1])
             continue

@@ -37,10 +37,16 @@ _FAR_WIDTHS = 5  # a value this many widths beyond the range suggests another un
 _MAX_FAR_SHARE = 0.005  # a long tail can reach that far in this share of the rows
 _SAMPLING_SDS = 3.0
 _ASSUMED_TAIL_SHARE = 0.01
+_ASSUMED_EMPTY_SHARE = 0.1  # of a category that lists the empty level, if the model has not counted it
+_MIN_EMPTY_RISE = 0.05
+_MIN_EMPTY_ROWS = 5
 _USUAL_KINDS = {"outside": "outside the range", "missing": "missing", "unknown": "in an unlisted category"}
 
 UsualShares = Mapping[tuple[str, str], float]
-"""By column and kind of cell, the largest share of the rows that is no surprise after training."""
+"""By column and kind of cell, the largest share of the rows that is no surprise after training.
+
+The kind "empty" is for a category that has a level for its empty cells.
+"""
 
 
 def assume_usual_shares(table: Table) -> UsualShares:
@@ -67,6 +73,7 @@ class InputCheck:
     ) -> None:
         self._usual_shares = usual_shares or {}
         self._far_counts = Counter[str]()
+        self._empty_counts = Counter[str]()
         self._table = table
         self._ranges = ranges
         self._counts: Counter[tuple[str, str]] = Counter()  # by column and kind of cell
@@ -86,6 +93,8 @@ class InputCheck:
                 unlisted_index = len(column.levels)  # a cell that matches no level is parsed as this index
                 unusable_rows = np.flatnonzero(parsed[name] == unlisted_index)
                 self._note_merged_code(name, column, block)
+                if "" in column.levels:
+                    self._empty_counts[name] += int(np.count_nonzero(parsed[name] == column.levels.index("")))
             else:
                 unusable_rows = np.flatnonzero(np.isnan(parsed[name]))
                 is_later = self._find_later_dates(name, parsed[name])
@@ -107,6 +116,7 @@ class InputCheck:
     def list_notes(self) -> list[str]:
         """Return one line for each column and kind of cell that is unusual, then for unscored and excluded rows."""
         notes = [self._describe(name, kind) for name, kind in +self._counts if not self._is_usual(name, kind)]
+        notes += [self._describe_empty(name) for name in self._empty_counts if self._is_too_often_empty(name)]
         notes += self._merged_codes.values()
         if self._unscored_reasons:
             reasons = self._unscored_reasons
@@ -141,6 +151,20 @@ class InputCheck:
             return False
         expected = self._usual_shares.get((name, kind), 0.0) * self.rows
         return self._counts[name, kind] <= expected + _SAMPLING_SDS * math.sqrt(expected)
+
+    def _is_too_often_empty(self, name: str) -> bool:
+        """Return whether a category's empty cells have clearly doubled since training, or its values have halved."""
+        usual = self._usual_shares.get((name, "empty"), _ASSUMED_EMPTY_SHARE)
+        limit = min(2 * usual + _MIN_EMPTY_RISE, (1 + usual) / 2)
+        sampling_sd = math.sqrt(self.rows * limit * (1 - limit))
+        empty_rows = self._empty_counts[name]
+        return empty_rows >= _MIN_EMPTY_ROWS and empty_rows > limit * self.rows + _SAMPLING_SDS * sampling_sd
+
+    def _describe_empty(self, name: str) -> str:
+        finding = f"{name!r}: {self._empty_counts[name]} of {self.rows} values missing"
+        if (name, "empty") in self._usual_shares:
+            return f"{finding}, far more than in training. An empty cell has an effect of its own: check the export"
+        return f"{finding}. An empty cell has an effect of its own: check that as many were empty in training"
 
     def require_matching_values(self, source: str, override: str, remedy: str = "Convert the column") -> None:
         """Raise TaskError if most values of a numeric or date column are out of range or unreadable.
