@@ -26,6 +26,7 @@ from fedbucket.client.consent import bind_settings
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.local.delivery import MAX_ATTEMPTS, Delivery, Queue
 from fedbucket.local.disk_limit import DiskLimit
+from fedbucket.local.doubtful_columns import record_doubtful_columns
 from fedbucket.local.executor import Executor, JobResult, cores, wait_for_any
 from fedbucket.local.notifying_store import NotifyingStore
 from fedbucket.local.preflight import check_clients
@@ -128,7 +129,9 @@ class LocalFederation:
     def _start(self, init: bytes | None) -> None:
         """Check the clients, the noise and the disk space, size the worker pool, and publish global model 0."""
         settings = self._settings
-        weight_bytes = check_clients(self._pool, settings.roster)
+        notes: list[str] = []
+        weight_bytes = check_clients(self._pool, settings.roster, notes)
+        record_doubtful_columns(settings.table, self._run, notes)
         if self._has_test:
             self._pool.call("check_test_set")
         model = init or self._pool.call("first_model")

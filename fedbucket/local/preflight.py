@@ -16,8 +16,11 @@ log = logging.getLogger(__name__)
 _FLOAT32_BYTES = 4
 
 
-def check_clients(pool: Executor, roster: Sequence[str]) -> int:
+def check_clients(pool: Executor, roster: Sequence[str], notes: list[str] | None = None) -> int:
     """Check every client, and log its warnings. Return the model's size in bytes as float32, frozen weights included.
+
+    Args:
+        notes: receives the warnings.
 
     Raises:
         RunStopped: lists every problem, by client.
@@ -36,6 +39,8 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
             clients_by_note.setdefault(note, []).append(client)
     for note, clients in clients_by_note.items():
         log.warning("%s: %s", series(clients), note)
+    if notes is not None:
+        notes.extend(clients_by_note)
     problems = [f"{series(clients)}: {error}" for error, clients in clients_by_error.items()]
     if not problems:
         problems = _compare_models(results)

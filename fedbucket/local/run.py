@@ -18,6 +18,7 @@ from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.deployment.self_hosted.retention import list_working_files, remove_files
 from fedbucket.learners.kind import Functions
 from fedbucket.local.delivery import Chaos, Queue
+from fedbucket.local.doubtful_columns import with_column_warning
 from fedbucket.local.executor import Executor
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.forked_clients import ask_for_huge_pages
@@ -124,6 +125,7 @@ def run_federation(
         initial_model = executor.call("first_model", init.resolve()) if init else None
         LocalFederation(folder, run, executor, queue, progress).run(initial_model)
 
+        folder = with_column_warning(folder, run)
         extra_fields = _NO_TASK_FILE if tasks is not None else None
         summary = write_results(folder, run, executor, progress, extra_fields, announce, report=report)
         _remove_working_files(run, settings)  # last, because the baselines still read the cached embeddings

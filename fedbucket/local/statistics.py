@@ -16,6 +16,7 @@ from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.plans import forecast_study, sum_kind_of
 from fedbucket.local.delivery import Queue
+from fedbucket.local.doubtful_columns import warn_of_doubtful_columns
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.pool import Pool
 from fedbucket.local.progress import Progress
@@ -149,7 +150,7 @@ def describe(
     content = _build_content(run.parent, study, table)
     display_name = f"{folder.settings.name}-counts"  # the study's own name contains a digest
     content |= {"federation": display_name, "scratch_ledgers": scratch_ledgers}
-    recorded = _record_local_run(run, study, content, folder.local)
+    recorded = _record_local_run(run, study, content, folder)
     page = _write_result(recorded, home)
     if table != study.table:
         federation.write_text(replace_learned_columns(federation.read_text(encoding="utf-8"), table), encoding="utf-8")
@@ -219,7 +220,7 @@ def describe_published(parent: Store, federation: str, out: Path) -> Statistics:
     return Statistics(content, recorded, _write_result(recorded, out), folder=None)
 
 
-def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], local: LocalSettings) -> Recorded:
+def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], folder: FederationFolder) -> Recorded:
     """Write the study's summary.json, with the federation's labels and order of columns, and return it."""
     from_bucket, _ = read_bucket(run.parent, study.settings.name)
     summary = parse_run_summary(from_bucket)
@@ -236,7 +237,9 @@ def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], 
     for name, column in study.table.columns.items():
         table["columns"][name] |= column.model_dump(mode="json", include={"label"})
 
+    local = folder.local
     notices = list(list_site_notices(study.settings, local.rows_without_site, local.sites_per_person))
+    notices += warn_of_doubtful_columns(folder, run)
     if notices:
         summary.add_notices(first=notices)
     write_run_summary(run.summary, summary)

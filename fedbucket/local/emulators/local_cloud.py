@@ -14,6 +14,7 @@ from fedbucket.aggregator import rounds
 from fedbucket.aliases import renamed_arguments
 from fedbucket.client.consent import require_agreement
 from fedbucket.local.disk_limit import DiskLimit
+from fedbucket.local.doubtful_columns import with_column_warning
 from fedbucket.local.emulators import results
 from fedbucket.local.emulators.events.router import Router
 from fedbucket.local.emulators.functions import Functions, format_toml
@@ -176,7 +177,7 @@ class LocalCloud:
         with Pool(federation, run) as pool:
             results.write_rounds(federation, run, pool, self._started_at)
             silent_progress = Progress(out=None, rounds=0)
-            return write_results(federation, run, pool, silent_progress, emulated)
+            return write_results(with_column_warning(federation, run), run, pool, silent_progress, emulated)
 
     def _save_results_from_bucket(self, extra_fields: dict[str, Any]) -> dict[str, Any]:
         """Write the results of a study that the sites' own scripts trained, with `extra_fields` in its summary."""

@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedbucket.extras import require_extra
+from fedbucket.local.doubtful_columns import record_doubtful_columns
 from fedbucket.local.emulators.placement import Placement
 from fedbucket.local.federation import create_ledgers
 from fedbucket.local.pool import Pool
@@ -44,7 +45,9 @@ def prepare_run(
         _require_local_sources(federation)
         require_identical_task_copies({client: federation.task_path(client) for client in settings.roster})
         with Pool(federation, run) as pool:
-            check_clients(pool, settings.roster)
+            notes: list[str] = []
+            check_clients(pool, settings.roster, notes)
+            record_doubtful_columns(settings.table, run, notes)
             if federation.local.test is not None:
                 pool.call("check_test_set")
             model = pool.call("first_model", init.resolve() if init else None)

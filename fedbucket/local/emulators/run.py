@@ -7,6 +7,7 @@ from typing import Any, TextIO
 
 from fedbucket.aggregator import rounds
 from fedbucket.local.delivery import Chaos, Queue
+from fedbucket.local.doubtful_columns import with_column_warning
 from fedbucket.local.emulators import results
 from fedbucket.local.emulators.azure_tools import list_missing_tools, require_azure_tools
 from fedbucket.local.emulators.events.router import Router
@@ -89,7 +90,7 @@ def run_emulated(
         extra_fields |= _compare_with_local(folder, run, model, progress)
         with Pool(published, run) as pool:
             results.write_rounds(published, run, pool, started)
-            return run, write_results(published, run, pool, progress, extra_fields)
+            return run, write_results(with_column_warning(published, run), run, pool, progress, extra_fields)
 
 
 def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progress) -> Placement:

@@ -121,6 +121,8 @@ def _list_table_exceptions(table: Table, guarantee: Guarantee, states_both_total
         yield f"The inclusion criteria ({describe_criteria(table.include)})", "they are public; ε covers who meets them"
     if table.survival is not None:
         yield "The time grid", "it is public by agreement, and `fedbucket new` proposes it from the follow-up times"
+    if table.typical_sizes:
+        yield "Typical sizes", "they are public by agreement, and `fedbucket new` rounds them from the data's medians"
     if table.uses_sums and table.holds_out_rows and not states_both_totals:
         yield _describe_moved_rows(table, guarantee)
     yield "Each site's file format", "its dialect is detected from the data, locally"

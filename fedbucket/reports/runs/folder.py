@@ -55,6 +55,7 @@ class LocalSettings(Document):
         file: the format of `test`, as in a client.toml.
         rows_without_site: how many rows `fedbucket new` left out for lack of a site. Results warn of them.
         sites_per_person: the most sites at which `fedbucket new` found one person. Results warn if it exceeds 1.
+        differing_columns: the columns whose codes or units `fedbucket new` found to differ. Results warn of them.
     """
 
     test: str | None = None
@@ -65,6 +66,7 @@ class LocalSettings(Document):
     file: FileFormat | None = None
     rows_without_site: Count | None = None
     sites_per_person: Count = 1
+    differing_columns: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -72,7 +74,7 @@ class FederationFolder:
     """The settings in a federation's folder.
 
     Attributes:
-        notices: warnings about settings in the file that were dropped because they conflict with an override.
+        notices: warnings for the results, such as of settings that were dropped because they conflict with an override.
         functions: in a rehearsal, the task that stands in for the sites' own scripts.
     """
 
@@ -139,6 +141,11 @@ class RunFolder:
     @property
     def comparison(self) -> Path:
         return self.path / "comparison.json"
+
+    @property
+    def doubtful_columns(self) -> Path:
+        """The names of the columns that a site's check doubted when the run started, if there were any."""
+        return self.path / "doubtful-columns.json"
 
     @property
     def results(self) -> tuple[Path, ...]:

@@ -65,6 +65,7 @@ class LocalChecks:
         preflight: the outcome of trying the task on the data; None if the study trains no task.
         notices: the problems and the warnings, the problems first.
         weights: how many weights a round trains, for the forecast of its noise; None if it is unknown here.
+        quartiles: the local quartiles of each column with an agreed unit or a plausible range. They have no noise.
     """
 
     task_problem: str | None
@@ -73,6 +74,7 @@ class LocalChecks:
     preflight: Outcome | None = None
     notices: list[Notice] = field(default_factory=list)
     weights: int | None = None
+    quartiles: dict[str, tuple[float, ...]] = field(default_factory=dict)
 
     def to_json(self) -> dict[str, Any]:
         """Return the field `checks` of `approve --json`."""
@@ -233,7 +235,13 @@ def _check_data(
     if task_path is None and not settings.uses_sums:
         details.append("not checked without PyTorch and the task: whether each row is encoded independently of others")
     verdict: DataVerdict = "fits" if findings.fits else "unfit"
-    return LocalChecks(task_problem=None, data=verdict, details=details, notices=_list_table_notices(findings))
+    return LocalChecks(
+        task_problem=None,
+        data=verdict,
+        details=details,
+        notices=_list_table_notices(findings),
+        quartiles=findings.checked.quartiles,
+    )
 
 
 def _list_table_notices(findings: TableFindings) -> list[Notice]:

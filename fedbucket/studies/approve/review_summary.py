@@ -1,8 +1,8 @@
 """The short summary that a member sees first when it reviews a study. `review_text` has the full review.
 
 Only the purpose and the organisation's name are free text from the coordinator. All other lines are derived from the
-settings, and use the columns' real names. The coordinator's labels and units are not shown, because they could make
-the study look different from the one that actually runs.
+settings, and use the columns' real names. The coordinator's labels are not shown, because they could make the study
+look different from the one that actually runs. A unit is only quoted, beside the member's own quartiles.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,11 +20,12 @@ from fedbucket.protocol.settings.private_score import SCORING_ROUNDS
 from fedbucket.protocol.settings.self_tuning import can_fit_scales
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.studies.approve.local_checks import LocalChecks
 from fedbucket.studies.approve.review import Payment, Review
 from fedbucket.studies.approve.review_notices import list_review_notices, warn_of_custom_code
 from fedbucket.studies.budget.balances import Balance
 from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
-from fedbucket.wording import capitalize_first, count, full_stop, join_first_few
+from fedbucket.wording import capitalize_first, count, format_compact, full_stop, join_first_few, series
 
 # The headings of the summary's lines.
 ASKED = "Asked"
@@ -35,6 +36,7 @@ FIT = "Data fit"
 
 _MAX_PURPOSE_WORDS = 16  # a longer purpose is cut
 _MAX_NAME_WORDS = 6  # a longer name of the coordinator is cut
+_MAX_UNIT_WORDS = 3  # a longer unit is cut
 _MAX_NAMED_COLUMNS = 30  # the most columns that one list names
 _NO_DP_CODES = ("no-privacy", "reconstruction")  # notices of a study without differential privacy
 _SITE_EFFECT_CODES = ("site-effects", "noised-site-effects")  # notices of a model that shows each site's outcomes
@@ -119,7 +121,7 @@ def summarize_review(review: Review) -> ReviewSummary:
     if review.payment is not None:  # the study would be charged to a privacy ledger
         facts[COSTS] = _describe_cost(review, review.payment, str(facts[COSTS]))
     if review.checks is not None and review.table.current is not None:  # the checks ran, and a table is offered
-        facts[FIT] = _describe_fit(review)
+        facts[FIT] = _describe_fit(review)._replace(notes=tuple(_compare_units(review.settings.table, review.checks)))
     return replace(common, facts=facts)
 
 
@@ -259,6 +261,17 @@ def _list_caveats(balance: Balance) -> Iterator[str]:
     if balance.true_bound is not None:
         # An earlier study could use one row for both training and evaluation, so those two costs add up.
         yield f"Outdated hold-out rules make the true total so far ε = {format_spent(balance.true_bound.epsilon)}."
+
+
+def _compare_units(table: Table | None, checks: LocalChecks) -> Iterator[str]:
+    """Yield the member's quartiles beside each agreed unit."""
+    if table is None:
+        return
+    for name, quartiles in checks.quartiles.items():
+        unit = getattr(table.columns[name], "unit", None)
+        if unit:
+            values = series([format_compact(float(f"{quartile:.4g}")) for quartile in quartiles])
+            yield f"{name!r} should be in “{shorten(unit, _MAX_UNIT_WORDS)}”: our quartiles are {values}."
 
 
 def _describe_fit(review: Review) -> SummaryLine:

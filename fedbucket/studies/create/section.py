@@ -18,6 +18,9 @@ _SETTING_COMMENTS = {
     "never_negative": "   # no prediction is below 0",
     "event_first": "      # predictions list the event first, although it is the target's last level",
 }
+_SIZES_COMMENT = (
+    "# Rounded medians, to warn a site of another unit. They are public and have no noise: you may delete any."
+)
 _LEARNED_COMMENT = """\
 # These columns' ranges or levels were read from real data. Replace them with public values and remove the columns from
 # `learned`, or estimate them privately with `fedbucket statistics`.
@@ -44,6 +47,9 @@ def format_table_section(table: Table, ignored: Mapping[str, str] | None = None)
         lines += _format_section(f"table.{name}", subsection.model_dump(mode="json", exclude_none=True))
     if table.baseline is not None:
         lines += _format_section("table.baseline", table.baseline.model_dump(mode="json", exclude_none=True))
+    if table.typical_sizes:
+        blank_line, heading, *sizes = _format_section("table.typical_sizes", table.typical_sizes)
+        lines += [blank_line, heading, _SIZES_COMMENT, *sizes]
     for name, by_column in (("include", table.include), ("columns", table.columns)):
         if by_column:
             lines += ["", f"[table.{name}]"]

@@ -35,6 +35,7 @@ from fedbucket.studies.create.protection import (
 from fedbucket.studies.create.section import format_table_section
 from fedbucket.studies.create.table_outline import choose_table_method, outline_table_study, should_mask_table
 from fedbucket.studies.create.trial_sites import OneTable, SiteData, TrialSites, find_sites, open_tables
+from fedbucket.studies.create.value_checks import add_typical_sizes, flag_placeholders, list_differing_columns
 from fedbucket.tables.checks.checking import Checked, check
 from fedbucket.tables.checks.fitness import list_value_losses
 from fedbucket.tables.detect.file_section import format_declaration, toml_value
@@ -167,6 +168,8 @@ def draft_trial(
         sources = dict(zip(trial_sites.tables, sites.sources, strict=True))
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}
         proposal = note_left_out_rows(proposal, sources, checked)
+        proposal = add_typical_sizes(proposal, list(checked.values()))
+        proposal = flag_placeholders(proposal, sites, list(checked.values()))
         sites_per_person = 1
         if trial_sites.ids and proposal.persons:  # `ids` is empty if the sites were given as a list of files
             sites_per_person = count_sites_per_person(sites.sources, proposal.persons.column)
@@ -183,7 +186,9 @@ def draft_trial(
     # Format the folder's files.
     texts = {
         "federation.toml": federation_text,
-        "local.toml": _format_local(trial_sites.rows_without_site, sites_per_person),
+        "local.toml": _format_local(
+            trial_sites.rows_without_site, sites_per_person, list_differing_columns(proposal, sites)
+        ),
     }
     for client, source in sources.items():
         proposal, declaration = _declare_file(proposal, client, source, checked[client])
@@ -290,13 +295,16 @@ def _format_data_setting(location: str, table: Table, *, is_large: bool) -> str:
     return text
 
 
-def _format_local(rows_without_site: int, sites_per_person: int) -> str:
+def _format_local(rows_without_site: int, sites_per_person: int, differing_columns: Sequence[str]) -> str:
     heading, *body = fill("table-local.toml").split("\n")
     lines = [heading]
     if sites_per_person > 1:
         lines.append(f"sites_per_person = {sites_per_person}    # the most sites that have the same identifier")
     if rows_without_site:
         lines.append(f"rows_without_site = {rows_without_site}  # left out when the table was divided")
+    if differing_columns:
+        names = ", ".join(map(toml_value, differing_columns))
+        lines.append(f"differing_columns = [{names}]  # results warn of these: remove those that you have checked")
     return "\n".join(lines + body)
 
 

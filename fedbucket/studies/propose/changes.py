@@ -204,6 +204,8 @@ def _name_setting(path: str) -> str:
     """Return a setting as the subject of a sentence."""
     if path in _SETTING_NAMES:
         return _SETTING_NAMES[path]
+    if path.startswith("table.typical_sizes."):
+        return f"The typical size of {path.removeprefix('table.typical_sizes.')!r}"
     section, _, setting = path.rpartition(".")
     words = setting.replace("_", " ")
     if path.startswith("client."):

@@ -24,6 +24,9 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
     for name, column in table.columns.items():
         role = "target" if name == table.target else "column"
         yield f"{role} {name!r}: {_describe_column(column)}{_describe_label_and_unit(column)}"
+    if table.typical_sizes:
+        typical_sizes = ", ".join(f"{name!r} {format_compact(size)}" for name, size in table.typical_sizes.items())
+        yield f"typical sizes, without noise (optional, in [table.typical_sizes]): {typical_sizes}"
     if table.survival is not None:
         times = ", ".join(map(format_compact, table.survival.grid))
         yield f"the time grid of {table.survival.time!r}: {times}"

@@ -88,6 +88,11 @@ OPTIONAL: Sequence[OptionalFeature] = (
         ("table.skip_empty_lines",),
         consequence="Counts and baseline tables may then take such lines for rows: each site should delete them.",
     ),
+    OptionalFeature(
+        "the columns' typical sizes",
+        ("table.typical_sizes",),
+        consequence="A site that uses another unit may then get no warning.",
+    ),
     OptionalFeature("pairwise interactions", ("table.pairs",)),
     OptionalFeature("the effect per site", ("table.site_effects",)),
     OptionalFeature("the floor of 0 for predictions", ("table.never_negative",)),

@@ -219,6 +219,10 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
     if table.get("per_site") is True and not asks_for_secure_aggregation:
         content.pop("secure_aggregation", None)
 
+    sizes = table.get("typical_sizes")
+    if isinstance(sizes, dict) and isinstance(table.get("columns"), dict):
+        table["typical_sizes"] = {name: size for name, size in sizes.items() if name in table["columns"]}
+
     unused = _list_unused_settings(find_sum_model(content), table.get("holdout"))
     if "table.target" in request.changes:  # also drop the settings that were chosen for the earlier target
         # `solver` stays: it is a version of the algorithm, and suits any target.

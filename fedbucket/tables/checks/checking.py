@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from pydantic import Field
+from pydantic import Field, InstanceOf
 
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.blocks.tally import Tally
+from fedbucket.tables.checks.number_profile import NumberProfile
 from fedbucket.tables.checks.row_groups import RowGroups
 from fedbucket.tables.formats.cells import cell_to_level, is_absent, is_identifier_name
 from fedbucket.tables.formats.raw import RawColumn, Skipped
@@ -79,6 +80,7 @@ class Checked(Document):
         raw_durations: the columns that the file stores as durations, and for which neither the study sets a unit of
             time nor the site a conversion factor.
         has_only_empty_lines: whether the file has lines below its header, but none with a value.
+        profiles: for each numeric or date column, a summary of its values, including those of excluded rows.
     """
 
     missing_columns: tuple[str, ...]
@@ -102,6 +104,7 @@ class Checked(Document):
     unidentified: int | None = Field(None, exclude=True)
     raw_durations: tuple[str, ...] = Field((), exclude=True)
     has_only_empty_lines: bool = Field(default=False, exclude=True)
+    profiles: dict[str, InstanceOf[NumberProfile]] = Field(default_factory=dict, exclude=True, repr=False)
 
     @property
     def indistinguishable(self) -> int:
@@ -185,6 +188,7 @@ class _CellCounts:
             if isinstance(column, Category)
         }
         self._raw_durations: set[str] = set()
+        self._profiles = {name: NumberProfile() for name in table.columns if name not in self._levels}
 
     def add(self, block: Block) -> None:
         self._raw_durations.update(_find_raw_durations(self._path, self._table, block))
@@ -199,6 +203,8 @@ class _CellCounts:
             if isinstance(column, Category):
                 indices = parse_level_indices(column, block[name])
                 self._levels[name] += np.bincount(indices, minlength=len(column.levels) + 1)
+            else:
+                self._profiles[name].add(parse_values(column, block[name]))
 
     def summarise(self) -> dict[str, Any]:
         """Return the counts as fields of `Checked`."""
@@ -215,6 +221,7 @@ class _CellCounts:
             "classes": {level: self._totals[f"class {level}"] for level in self._table.classes},
             "strays": strays,
             "levels": levels,
+            "profiles": self._profiles,
             "raw_durations": tuple(sorted(self._raw_durations)),
         }
 

@@ -3,14 +3,20 @@
 These doubts are warnings that stay at the site. They never refuse a table, because the coordinator would see that.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from datetime import date
 
-from fedbucket.protocol.settings import Category, Numeric, Table
+from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.checks.number_profile import NumberProfile
+from fedbucket.tables.checks.typical_sizes import describe_other_unit
+from fedbucket.tables.detect.date_order import describe_assumed_order
 from fedbucket.tables.detect.detection import Detection, read_numbers
-from fedbucket.tables.detect.file_section import column_heading
+from fedbucket.tables.detect.file_section import column_heading, toml_value
+from fedbucket.tables.formats.raw import typed_text
 from fedbucket.tables.schema.codings import MAX_CODES, quote_codes
 from fedbucket.tables.schema.levels import find_event, may_flag_censoring
+from fedbucket.wording import series
 
 _MIN_ROWS = 5
 _COMMON_SHARE = 0.1
@@ -19,17 +25,54 @@ _COMMON_SHARE = 0.1
 def list_coding_doubts(detection: Detection, checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
     """Yield each doubtful column, with a text that follows its name."""
     for name in checked.columns:
-        column = table.columns[name]
-        if isinstance(column, Category):
-            doubt = _describe_replaced_level(name, column, checked) or _describe_censoring(name, table)
-        elif name in detection.notes:  # codes for a missing value
-            doubt = f"{detection.notes[name]} in {column_heading(name)}"
-        elif isinstance(column, Numeric):
-            doubt = _describe_shifted_flag(name, column, detection)
-        else:
-            continue
-        if doubt:
-            yield name, doubt
+        doubts = [doubt for doubt in _examine_column(name, detection, checked, table) if doubt]
+        if doubts:
+            yield name, "; it also ".join(doubts)
+
+
+def _examine_column(name: str, detection: Detection, checked: Checked, table: Table) -> Iterator[str | None]:
+    column = table.columns[name]
+    if isinstance(column, Category):
+        yield _describe_replaced_level(name, column, checked) or _describe_censoring(name, table)
+        return
+    profile = checked.profiles[name]
+    placeholders = describe_placeholders(name, table, profile, detection.declared, detection.codes.get(name, ()))
+    if placeholders:
+        yield placeholders
+    elif name in detection.notes:  # usual codes for a missing value
+        yield f"{detection.notes[name]} in {column_heading(name)}"
+    if isinstance(column, Numeric):
+        yield _describe_shifted_flag(name, column, detection) or describe_other_unit(name, table, profile)
+    elif name in detection.survey.values:
+        yield describe_assumed_order(name, column, detection)
+
+
+def describe_placeholders(
+    name: str, table: Table, profile: NumberProfile, declared: FileFormat, usual_codes: Sequence[float]
+) -> str | None:
+    """Describe a column's placeholders, with a declaration that covers all its codes for a missing value.
+
+    Args:
+        usual_codes: the codes that their digits give away. If there is no other placeholder, None is returned.
+    """
+    in_file = declared.column(name)
+    values = profile.find_placeholders()
+    if isinstance(table.columns[name], Date):
+        texts = [date.fromordinal(int(day)).isoformat() for day in values]
+    else:
+        texts = [_format_code((value - in_file.offset) / in_file.factor) for value in values]
+    usual_texts = [_format_code(code) for code in usual_codes]
+    if set(texts) <= set(usual_texts):
+        return None
+    all_codes = dict.fromkeys([*in_file.missing, *usual_texts, *texts])
+    return (
+        f"repeats {series(texts)}, far from all other values: if that stands for a missing value, declare "
+        f"`missing = [{', '.join(map(toml_value, all_codes))}]` in {column_heading(name)}"
+    )
+
+
+def _format_code(value: float) -> str:
+    return typed_text(float(f"{value:.15g}"))  # without the rounding error of a unit's conversion
 
 
 def _describe_replaced_level(name: str, column: Category, checked: Checked) -> str | None:

@@ -9,7 +9,7 @@ nor one of the category values (levels) in the study's schema.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -34,6 +34,7 @@ FREQUENT = 20  # a value or a fault that occurs in at least this many rows is no
 _MISSPELLING_RATIO = 10
 _MIN_CLASS_ROWS = 5  # a stray outcome may be a misspelled class if it has this many rows, or a tenth of all outcomes
 _QUOTED_STRAYS = 3  # a message quotes at most this many unlisted or unreadable values
+_MISREAD = "A column may be misread."
 
 
 @dataclass(frozen=True)
@@ -62,7 +63,7 @@ class Fitness:
         """The `warnings` and the `doubts` as notices."""
         heading = "Some of the data are not as agreed."
         notices = [Notice("data-doubt", heading, capitalize_first(text)) for text in self.warnings or ()]
-        return notices + [Notice("data-doubt", "A column may be misread.", text) for text in self.doubts]
+        return notices + [Notice("data-doubt", _MISREAD, text) for text in self.doubts]
 
 
 def assess(source: str | Path, table: Table, is_private: bool = False, *, holdout_key: bytes = b"") -> Fitness:
@@ -208,6 +209,12 @@ def require_trainable_table(source: str | Path, table: Table) -> list[str]:
     if fitness.problems:
         raise TaskError(escape_invisible("\n  ".join([f"{source} does not fit the agreed table:", *fitness.problems])))
     return [escape_invisible(notice.line) for notice in fitness.notices]
+
+
+def list_doubted_columns(table: Table, warnings: Collection[str]) -> list[str]:
+    """Return the columns that the warnings of `require_trainable_table` are about."""
+    openings = {name: escape_invisible(f"{_MISREAD} {name!r} ") for name in table.columns}
+    return [name for name, opening in openings.items() if any(opening in warning for warning in warnings)]
 
 
 def list_implausible(checked: Checked, table: Table, declared: FileFormat) -> Iterator[str]:

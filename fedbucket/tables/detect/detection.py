@@ -21,8 +21,8 @@ from fedbucket.tables.formats.sources import Source, locate_columns, read_names
 from fedbucket.tables.rows.parsing import index_levels
 
 MOSTLY = 0.95  # the share of a column's values that must parse for it to count as numeric or as dates
-_DAY_FIRST = "%d/%m/%Y"
-_MONTH_FIRST = "%m/%d/%Y"
+DAY_FIRST = "%d/%m/%Y"
+MONTH_FIRST = "%m/%d/%Y"
 _ENCODINGS = ("cp1250", "mac_roman", "cp850", "cp1251", "cp1253", "cp1254", "cp1257", "shift_jis", "gb18030", "euc_kr")
 _PROBED_DATES = 20  # a format is tried on a whole column only if it reads one of this many most frequent texts
 
@@ -46,6 +46,7 @@ class Detection:
         ambiguous: the columns that can be read in two ways.
         notes: for each column, what a person should check.
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it counts.
+        codes: for each numeric column, the usual codes for a missing value that its note names.
     """
 
     source: Source
@@ -54,6 +55,7 @@ class Detection:
     ambiguous: dict[str, Ambiguity] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
     least_cells: int = 1
+    codes: dict[str, list[float]] = field(default_factory=dict)
 
     @property
     def declared(self) -> FileFormat:
@@ -237,7 +239,7 @@ def _detect_dates(detection: Detection, study_formats: Mapping[str, str | None],
         if detection.declared.column(name).date_format or _are_unambiguous_dates(frequent_texts):
             continue
         candidates = [
-            candidate for candidate in (current, _DAY_FIRST, _MONTH_FIRST) if count_dates(frequent_texts, candidate)
+            candidate for candidate in (current, DAY_FIRST, MONTH_FIRST) if count_dates(frequent_texts, candidate)
         ]
         if not candidates:
             continue
@@ -284,7 +286,7 @@ def _guess_date_format(texts: Mapping[str, int]) -> str:
     def count_distinct_days(form: str) -> int:
         return len({_day_of_month(text, form) for text in texts})
 
-    return min((_DAY_FIRST, _MONTH_FIRST), key=count_distinct_days)
+    return min((DAY_FIRST, MONTH_FIRST), key=count_distinct_days)
 
 
 def _day_of_month(text: str, form: str) -> int:
@@ -350,7 +352,8 @@ def read_numbers(detection: Detection, name: str) -> Counter[float]:
 
 
 def _note_missing_codes(detection: Detection, name: str) -> None:
-    codes = [f'"{code:.15g}"' for code in find_missing_codes(read_numbers(detection, name))]
+    detection.codes[name] = find_missing_codes(read_numbers(detection, name))
+    codes = [f'"{code:.15g}"' for code in detection.codes[name]]
     if codes:
         detection.notes[name] = (
             f"has values that may be codes for a missing value; if so, declare `missing = [{', '.join(codes)}]`"

@@ -27,7 +27,11 @@ _BASELINES = re.compile(
     r"0|no|false|nein|non|nee|não|none|never( .*)?|placebo|sham|controls?|ctrl|(usual|standard)( of)? care|standard"
     r"|obs(ervation)?|reference|baseline|untreated|unexposed|neg(ative)?|absent|normal|healthy|wild ?type|non ?smoker"
 )
-_WITHOUT_EVENT = re.compile(r"cnsr|[cz]ens(or|ur|ier)|cens\b|\balive\b|\bsurviv(ed|or)\b|\bfree\b")
+_WITHOUT_EVENT = re.compile(
+    r"cnsr|[cz]ens(or|ur|ier)|cens\b|\b(is|still)?(alive|living|active)\b|\bsurviv(ed|or|ing)\b|\b(event)?free\b"
+    r"|\b(retained|ongoing|lived|stayed|ltfu|lfu)\b|\blos[st]\W*(to)?\W*(follow|fup?\b)"
+    r"|\b(no|not|non|without)(\W+\w|event)"  # such as no_event and not_dead
+)
 _FLAG_LEVELS = re.compile(r"\d|yes|no|y|n|t|f|true|false|ja|nein|oui|non|s[ií]|sim|não|nee")
 _NEGATION = re.compile(r"(?:no|not|non|un|without) ?")
 

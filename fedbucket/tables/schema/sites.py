@@ -20,7 +20,6 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.blocks.size import rows_within
 from fedbucket.tables.detect.detection import MOSTLY, Detection, count_dates, detect, read_numbers
 from fedbucket.tables.detect.file_section import column_heading, toml_value
-from fedbucket.tables.detect.missing_codes import find_missing_codes
 from fedbucket.tables.detect.numeric_dates import describe_numeric_dates
 from fedbucket.tables.formats import limits
 from fedbucket.tables.formats.cells import cell_to_level
@@ -226,12 +225,26 @@ class Sites:
         for note, files in files_by_note.items():
             yield f"{note} in {column_heading(name)} of the client.toml of {join_first_few(files)}"
 
+    def find_usual_codes(self, name: str, file_index: int) -> list[float]:
+        """Return the codes that `list_missing_codes` names for one file."""
+        local_name = self._local_names[file_index].get(name, name)
+        return self.detections[file_index].codes.get(local_name, [])
+
+    def differs_between_files(self, name: str, kind: str) -> bool:
+        """Return whether the files seem to have other codes, spellings or units. One site's check cannot see that."""
+        if len(self.files) == 1 or name not in self.names:
+            return False
+        if self.describe_other_coding(name):
+            return True
+        if kind == "category":
+            return any(self._compare_levels(name))
+        return kind == "numeric" and any(self._compare_units(name))
+
     def describe_missing_class(self, name: str) -> str | None:
         """Return a doubt if a class of an outcome may stand for a missing value, as 9 does beside 0 and 1."""
         codes: set[float] = set()
         for detection, local_name in self._locate(name):
-            if local_name in detection.notes:
-                codes.update(find_missing_codes(read_numbers(detection, local_name)))
+            codes.update(detection.codes.get(local_name, ()))
         if not codes:
             return None
         listed = series([f"{code:.15g}" for code in sorted(codes)])
@@ -259,8 +272,10 @@ class Sites:
         zero_padded = [text for text in all_texts if re.fullmatch(r"0\d{2,}", text)]
         if zero_padded:
             yield f'is read as numbers, but {zero_padded[0]!r} looks like a code: if so, make it a kind = "category"'
-        if len(self.files) == 1:
-            return
+        if len(self.files) > 1:
+            yield from self._compare_units(name)
+
+    def _compare_units(self, name: str) -> Iterator[str]:
         ranges = []
         for detection, local_name in self._locate(name):
             numbers = read_numbers(detection, local_name)

@@ -37,8 +37,8 @@ def test_a_quoted_cell_keeps_its_empty_lines(tmp_path):
 
 
 def test_the_gap_above_a_workbooks_note_has_no_rows(tmp_path):
-    write_workbook(tmp_path / "rows.ods", {"rows": [["age", "died"], [30, 1], *[["", ""]] * 400, ["", "Checked"]]})
-    assert read_ages(tmp_path / "rows.ods") == ["30", ""]
+    write_workbook(tmp_path / "rows.ods", {"rows": [["age", "died"], [0.0, 0.0], *[["", ""]] * 400, ["", "Checked"]]})
+    assert read_ages(tmp_path / "rows.ods") == ["0", ""]
 
 
 def test_an_empty_case_of_spss_is_no_row(tmp_path):

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from fedbucket.protocol.documents import Document
-from fedbucket.protocol.settings.fields import Noun, Text, absent_unless_used
+from fedbucket.protocol.settings.fields import Magnitude, Noun, Text, absent_unless_used
 from fedbucket.protocol.settings.tables.cohort import Baseline, Criteria
 from fedbucket.protocol.settings.tables.columns import Category, Column, Date, Numeric, without_labels
 from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
@@ -103,6 +103,9 @@ class Table(ModelSections):
     """The inclusion criteria, by column. A row that fails one, or lacks its value, is left out."""
     baseline: Baseline | None = Field(None, exclude_if=absent_unless_used)
     """What a statistics study adds for its baseline table. Other models do not read it."""
+    typical_sizes: dict[Text, Magnitude] = Field({}, exclude_if=lambda sizes: not sizes)
+    """The rough size of the values other than 0, by numeric column. A site whose values differ eightfold gets a local
+    warning. No fit reads it."""
     columns: dict[Text, Column]
 
     @property

@@ -1,0 +1,40 @@
+"""Add what `fedbucket new --from` learns from all values of its files: typical sizes, and placeholders."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.checks.coding_doubts import describe_placeholders
+from fedbucket.tables.checks.typical_sizes import propose_typical_sizes
+from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts
+from fedbucket.tables.schema.sites import Sites
+from fedbucket.wording import join_first_few
+
+
+def add_typical_sizes(proposal: SchemaProposal, checked: Sequence[Checked]) -> SchemaProposal:
+    """Return the proposal with `table.typical_sizes`."""
+    if proposal.table.version == 1:  # a site could not convert its unit
+        return proposal
+    sizes = propose_typical_sizes(proposal.table, checked)
+    return replace(proposal, table=proposal.table.model_copy(update={"typical_sizes": sizes}))
+
+
+def flag_placeholders(proposal: SchemaProposal, sites: Sites, checked: Sequence[Checked]) -> SchemaProposal:
+    """Return the proposal with a doubt for each set of placeholders, which names the files that have it."""
+    files_by_doubt: dict[tuple[str, str], list[str]] = {}
+    for index, (label, source, site) in enumerate(zip(sites.labels, sites.sources, checked, strict=True)):
+        for name, profile in site.profiles.items():
+            usual_codes = sites.find_usual_codes(name, index)
+            doubt = describe_placeholders(name, proposal.table, profile, source.declared, usual_codes)
+            if doubt:
+                files_by_doubt.setdefault((name, doubt), []).append(label)
+    doubtful = proposal.doubtful
+    for (name, doubt), files in files_by_doubt.items():
+        doubtful = merge_doubts(doubtful, {name: f"{doubt} of the client.toml of {join_first_few(files)}"})
+    return replace(proposal, doubtful=doubtful)
+
+
+def list_differing_columns(proposal: SchemaProposal, sites: Sites) -> list[str]:
+    """Return the doubtful columns whose codes or units seem to differ between the files."""
+    doubtful = {name: column for name, column in proposal.table.columns.items() if name in proposal.doubtful}
+    return [name for name, column in doubtful.items() if sites.differs_between_files(name, column.kind)]

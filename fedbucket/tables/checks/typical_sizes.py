@@ -1,0 +1,77 @@
+"""Propose `table.typical_sizes`, and compare a site's values with them and with the study's time grid.
+
+The coordinator chooses both, so a difference is only a local warning. A refusal would let it probe a site's values.
+"""
+
+import math
+from collections.abc import Sequence
+
+from fedbucket.protocol.settings import Numeric, Table
+from fedbucket.protocol.settings.fields import LARGEST, SMALLEST
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.checks.number_profile import MAX_SCALE_POINTS, NumberProfile, measure_size
+from fedbucket.tables.detect.file_section import column_heading
+from fedbucket.tables.schema.value_counts import MIN_PERSONS
+from fedbucket.wording import format_compact
+
+_MIN_PROPOSED_ROWS = 100
+_MIN_NONZERO_ROWS = 10
+_DOUBTFUL_FACTOR = 8
+
+
+def propose_typical_sizes(table: Table, sites: Sequence[Checked]) -> dict[str, float]:
+    """Return the rounded size of each numeric column that has enough rows and distinct values in the sites' files."""
+    if table.person and sum(site.persons or 0 for site in sites) < MIN_PERSONS:
+        return {}
+    sizes = {}
+    for name, column in table.columns.items():
+        if not isinstance(column, Numeric):
+            continue
+        # A validated model has its own sizes, with which the new rows must agree.
+        size = table.typical_sizes.get(name) or _propose_size([site.profiles[name] for site in sites if site.profiles])
+        if size is not None:
+            sizes[name] = size
+    return sizes
+
+
+def _propose_size(profiles: Sequence[NumberProfile]) -> float | None:
+    rows = sum(profile.rows for profile in profiles)
+    distinct_values = {value for profile in profiles for value in profile.extremes}
+    if rows < _MIN_PROPOSED_ROWS or len(distinct_values) <= MAX_SCALE_POINTS:
+        return None
+    size = measure_size(profiles, _MIN_NONZERO_ROWS)
+    if size is None or not SMALLEST <= size <= LARGEST:
+        return None
+    power, is_half = divmod(round(2 * math.log10(size)), 2)
+    digit = 3 if is_half else 1
+    return float(f"{digit}e{power}")
+
+
+def describe_other_unit(name: str, table: Table, profile: NumberProfile) -> str | None:
+    """Return the signs that a site has a numeric column in another unit, as a text that follows the column's name."""
+    signs = [_describe_size(name, table, profile), _describe_follow_up(name, table, profile)]
+    findings = ", and ".join(sign for sign in signs if sign)
+    if not findings:
+        return None
+    return f"{findings}: if the units differ, declare a `factor` in {column_heading(name)}"
+
+
+def _describe_size(name: str, table: Table, profile: NumberProfile) -> str | None:
+    typical = table.typical_sizes.get(name)
+    size = measure_size([profile], _MIN_NONZERO_ROWS)
+    if typical is None or size is None:
+        return None
+    if typical / _DOUBTFUL_FACTOR < size < typical * _DOUBTFUL_FACTOR:
+        return None
+    rounded = float(f"{size:.2g}")
+    return f"is typically about {format_compact(rounded)} here, but {format_compact(typical)} in the study"
+
+
+def _describe_follow_up(name: str, table: Table, profile: NumberProfile) -> str | None:
+    if table.survival is None or table.survival.time != name or not profile.rows:
+        return None
+    grid = table.survival.grid
+    longest = max(profile.extremes.keys() - profile.find_placeholders())
+    if longest > grid[0] or longest == grid[-1]:  # a grid may have a single step
+        return None
+    return f"ends at {longest:g}, within the first step of the study's time grid (0 to {format_compact(grid[0])})"

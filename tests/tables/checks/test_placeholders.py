@@ -1,0 +1,71 @@
+"""A frequent value far from all others is named, whatever its digits."""
+
+import numpy as np
+import pytest
+
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.checks.number_profile import NumberProfile
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.schema.levels import may_flag_censoring, refuse_censoring_flag
+from tests.support.data.site_tables import draft_study, join_notices
+
+ORDINARY = dict.fromkeys(range(100, 201), 3)
+
+
+@pytest.mark.parametrize(
+    ("rows_by_value", "placeholders"),
+    [
+        (ORDINARY | {250: 5}, [250]),
+        (ORDINARY | {249: 5}, []),
+        (ORDINARY | {365243: 4}, []),
+        (ORDINARY | {0: 20}, [0]),
+        (ORDINARY | {0: 300}, []),  # a count that is often 0
+        (ORDINARY | {0: 20, 365243: 20}, [0, 365243]),
+        (ORDINARY | {5000: 20, 5001: 20}, [5000, 5001]),
+        (ORDINARY | {5000: 20, 10**7: 1}, [5000]),
+        (ORDINARY | {260: 6, 400: 2}, []),  # a long tail
+        (dict.fromkeys(range(10), 9) | {500: 9}, [500]),
+        (dict.fromkeys(range(9), 9) | {500: 9}, []),
+        ({}, []),
+    ],
+)
+def test_the_rule_holds_across_blocks(rows_by_value, placeholders):
+    values = np.repeat([*rows_by_value, np.nan], [*rows_by_value.values(), 9])
+    profile = NumberProfile()
+    for block in np.array_split(np.random.default_rng(0).permutation(values), 4):
+        profile.add(block)
+    assert profile.find_placeholders() == placeholders
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("name", "code"), [("days", "365243"), ("seen", "1900-01-01")])
+def test_five_rows_of_a_sampled_column_are_found(tmp_path, name, code):
+    days = np.random.default_rng(0).integers(1, 9000, 4000)
+    columns = {"days": (days / 4).astype(str), "seen": (np.datetime64("2000-01-01") + days).astype(str), "y": days % 2}
+    columns[name][1:6] = code
+    study = draft_study(tmp_path, [columns])
+    remedy = f'`missing = ["{code}"]` in [file.columns.{name}]'
+    assert remedy in join_notices(study.notices)
+
+    def list_doubts(**declared):
+        source = Source.of(tmp_path / "site0.csv", FileFormat(columns={name: declared}))
+        return assess(source, study.settings.table).doubts
+
+    (doubt,) = list_doubts(factor=0.7)
+    assert remedy in doubt
+    assert list_doubts(missing=(code,)) == []
+
+
+@pytest.mark.parametrize(
+    "name", ["active", "isActive", "living", "no_event", "NOEVENT", "lost_to_followup", "Lost to follow-up", "not_dead"]
+)
+def test_a_name_without_the_event_needs_a_level(name):
+    with pytest.raises(RequestError, match="event's level"):
+        refuse_censoring_flag(name, ["0", "1"])
+
+
+@pytest.mark.parametrize("name", ["inactive", "graft_loss", "event_no", "node", "died"])
+def test_a_name_of_an_event_needs_none(name):
+    assert not may_flag_censoring(name, ["0", "1"])
