@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedbucket.learners.regression.follow_up import NO_ROWS, ends_within
 from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.protocol.settings import Category, Table
@@ -18,7 +19,6 @@ from fedbucket.tables.rows.encoding import Floats
 
 Z95 = 1.959963984540054  # the 97.5th percentile of the standard normal distribution
 _SIGNIFICANT_SDS = 5.0  # standard deviations of noise that the rows at risk must exceed
-_NO_ROWS = 1e-9  # a count up to this is rounding error, and means no rows
 
 
 class SurvivalPoint(NamedTuple):
@@ -112,10 +112,33 @@ class LifeTable:
         return dict(zip(self.groups, totals.tolist(), strict=True))
 
     def curves(self, state: State) -> dict[str, list[SurvivalPoint]]:
-        """Return each group's curve. A curve ends once its rows at risk no longer significantly exceed the noise."""
+        """Return each group's curve. A curve ends with its follow-up, or once the noise hides its rows at risk."""
         fit = RegressionState(state)
         counts = fit.curve_counts.reshape(len(self.groups), -1)
         return {group: self._curve(counts[index], fit.curve_noise_sd) for index, group in enumerate(self.groups)}
+
+    def find_doubtful_ends(self, state: State) -> dict[str, float]:
+        """Return the last time of each curve that keeps this point, although follow-up may end before it."""
+        fit = RegressionState(state)
+        counts = fit.curve_counts.reshape(len(self.groups), -1)
+        ends = {}
+        for (group, points), group_counts in zip(self.curves(state).items(), counts, strict=True):
+            has_survivors = bool(points) and points[-1].survival > 0
+            if has_survivors and ends_within(group_counts, len(points) - 1, fit.curve_noise_sd):
+                ends[group] = points[-1].time
+        return ends
+
+    def _keeps_doubtful_point(self, time: float, noise_sd: float) -> bool:
+        """Return whether a point stays, with a warning, although follow-up seems to end before it.
+
+        Under noise, and at the grid's last time, the counts are no proof. They then remove neither a curve's first
+        point, nor a horizon at the grid's end.
+        """
+        survival = self.table.survival
+        assert survival is not None, "only a survival model has curves"
+        if time == survival.grid[-1]:
+            return time in (survival.grid[0], survival.horizon)
+        return noise_sd > 0 and time == survival.grid[0]
 
     def _curve(self, counts: Floats, noise_sd: float) -> list[SurvivalPoint]:
         """Return one group's curve. The delta method gives the variance of log S: Greenwood's formula, plus noise."""
@@ -138,13 +161,15 @@ class LifeTable:
             survivors = counts[survives].sum()
             # Each cell has independent noise, so the noise in `at_risk` grows with the square root of their number.
             noise_threshold = _SIGNIFICANT_SDS * noise_sd * np.sqrt(is_at_risk.sum())
-            if at_risk <= max(_NO_ROWS, noise_threshold):
+            if at_risk <= max(NO_ROWS, noise_threshold):
                 break
-            if survivors <= _NO_ROWS:
+            if survivors <= NO_ROWS:
                 # No row is counted as surviving, so end the curve at 0. log S has no interval there, so keep the
                 # previous upper limit.
                 high = points[-1].high if points else 1.0
                 points.append(SurvivalPoint(time, survival=0.0, low=0.0, high=high, at_risk=at_risk))
+                break
+            if ends_within(counts, interval, noise_sd) and not self._keeps_doubtful_point(time, noise_sd):
                 break
 
             cumulative_hazard += np.log(at_risk / survivors)

@@ -14,6 +14,7 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.families import response_of
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.planning.forecast import measure_event_rate
+from fedbucket.learners.regression.planning.sparse_inputs import warn_of_sparse_inputs
 from fedbucket.learners.results.scores import Scores
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.protocol.notices import Notice
@@ -26,7 +27,10 @@ class RegressionSite(SumSite):
 
     def list_input_warnings(self) -> list[Notice]:
         # `_warn_of_dependence` warns if the share of unusable rows depends on the outcome.
-        return [*self._warn_of_dependence(), *self._warn_of_logarithms(), *self._warn_of_event_rate()]
+        notices = [*self._warn_of_dependence(), *self._warn_of_logarithms(), *self._warn_of_event_rate()]
+        if self.settings.uses_dp:
+            notices += warn_of_sparse_inputs(self.table, self.split.training, "data-doubt")
+        return notices
 
     def _warn_of_logarithms(self) -> list[Notice]:
         design = Design(self.table)

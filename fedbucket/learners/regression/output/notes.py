@@ -8,7 +8,9 @@ import math
 from collections.abc import Iterator
 
 from fedbucket.learners.prediction.coefficients import WARNING, WEIGHTED_ROWS, format_first_names
+from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.model import RegressionModel
+from fedbucket.learners.regression.output.extreme_sites import warn_of_extreme_sites
 from fedbucket.learners.regression.private_fit.clipped import counts_disagree
 from fedbucket.learners.regression.private_fit.long_tails import IGNORED_TAIL, ignores_tail
 from fedbucket.learners.regression.status import Withheld
@@ -72,9 +74,25 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
             "Too few values are neither 0 nor missing, so predictions cannot check their size.",
             "Give such a column a range in the study's settings, or leave it out.",
         )
+    yield from warn_of_extreme_sites(model)
+    yield from _warn_of_short_follow_up(model)
     has_robust_errors = model.is_noised or section.robust or model.table.person  # clustered errors are robust too
     if model.table.family == "poisson" and not has_robust_errors:
         yield from _warn_of_overdispersion(model)
+
+
+def _warn_of_short_follow_up(model: RegressionModel) -> Iterator[Notice]:
+    survival = model.table.survival
+    if survival is None:
+        return
+    for group, time in LifeTable(model.table).find_doubtful_ends(model.state).items():
+        subject = f" with {survival.group} = {group!r}" if survival.group else ""
+        yield Notice(
+            "doubtful-column",
+            f"Follow-up{subject} may end before {survival.time} = {time:g}.",
+            "Many rows are censored in the step before. Unless others reach that time, its survival is extrapolated.",
+            "Ask the sites for their longest follow-up.",
+        )
 
 
 def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:

@@ -27,6 +27,7 @@ from fedbucket.learners.regression.planning.forecast import measure_event_rate
 from fedbucket.learners.regression.planning.options import OPTIONS
 from fedbucket.learners.regression.planning.references import choose_references
 from fedbucket.learners.regression.planning.rehearsal import warn_of_withholding
+from fedbucket.learners.regression.planning.sparse_inputs import warn_of_sparse_inputs
 from fedbucket.learners.regression.planning.specification import RegressionSpecification, change_section, specify_table
 from fedbucket.protocol import shell
 from fedbucket.protocol.errors import RequestError
@@ -252,6 +253,8 @@ def propose_regression(
         table = choose_references(table, rows.sample(), ordered_categories)
     regression_doubts = _find_doubts(sites, table, rows, request)
     table, notices = _adjust_for_site(table, rows.by_site, request)
+    if request.private:
+        notices += warn_of_sparse_inputs(table, rows.sample(), "excess-noise")
     schema_doubts = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
     return replace(
         RegressionProposal(**vars(proposal), event_rate=measure_event_rate(table, rows)),
