@@ -138,8 +138,8 @@ class BinnedColumn:
 
         quantiles = {share: self._quantile(share, is_agreed) for share in QUANTILES}
         vast_bins = [] if is_agreed else list(self._list_vast_bins())
-        if vast_bins:
-            quantiles = {share: _withhold_within(vast_bins, figure) for share, figure in quantiles.items()}
+        quantiles = {share: _withhold_within(vast_bins, figure) for share, figure in quantiles.items()}
+        if vast_bins and self._may_dominate_mean(vast_bins):
             return NumberSummary(_UNRESOLVED, quantiles)
         if self.noise_sd and not is_agreed and self._shows_only_zeros():
             return NumberSummary(_ONLY_ZEROS, quantiles)
@@ -153,7 +153,7 @@ class BinnedColumn:
         elif not is_agreed and has_many_outside:
             return NumberSummary(_OUTSIDE, quantiles)
 
-        mean = self._measured_mean(measured) if measured else self._binned_mean()
+        mean = self._measured_mean(measured) if measured else self._binned_mean(vast_bins)
         if mean is None:
             return NumberSummary(TOO_FEW, quantiles)
         return NumberSummary(mean.within(clipped.low, clipped.high), quantiles, clipped)
@@ -184,6 +184,20 @@ class BinnedColumn:
             if is_vast and self._has_rows(this_bin) and not self._has_rows(farther_from_zero):
                 yield low, high
 
+    def _may_dominate_mean(self, bins: list[tuple[float, float]]) -> bool:
+        """Return whether the values in these bins may add up to as much, in magnitude, as all others surely do.
+
+        Otherwise the others set the scale of the mean, as balances do beside a few overdrafts.
+        """
+        most_within = 0.0
+        least_elsewhere = 0.0
+        for (low, high), rows in zip(pairwise(self.edges.tolist()), self.counts[1:-1].tolist(), strict=True):
+            if (low, high) in bins:
+                most_within += rows * max(-low, high)
+            elif rows > _BIN_SDS * self.noise_sd:
+                least_elsewhere += rows * max(low, -high, 0.0)
+        return most_within >= least_elsewhere
+
     def _has_rows(self, counts: Floats) -> bool:
         """Return whether the bins' total is significant, or a single bin passes a stricter threshold."""
         threshold = _BIN_SDS * self.noise_sd + _EMPTY_COUNT
@@ -195,7 +209,7 @@ class BinnedColumn:
         ones = np.ones(len(self.counts))
         return estimate_ratio(by_bin, ones, self.counts, self.noise_sd**2 * ones)
 
-    def _binned_mean(self) -> Estimate | None:
+    def _binned_mean(self, vast_bins: list[tuple[float, float]]) -> Estimate | None:
         """Return the mean of the bins' middles. Its interval allows every row to lie at either end of its bin."""
         # The values in the two outer bins are clipped to the outer edges, so those bins have no width.
         starts = np.append(self.edges[0], self.edges)
@@ -206,7 +220,25 @@ class BinnedColumn:
             return None
         middle = (low.value + high.value) / 2
         interval_ends = (*low.ends, *high.ends)
+        if vast_bins:  # the middles of such coarse bins lie far from their rows
+            located = self._locate_rows(starts, ends, vast_bins) @ self.counts / self.counts.sum()
+            middle = float(np.clip(located, min(interval_ends), max(interval_ends)))
         return estimate_from_bounds(middle, min(interval_ends), max(interval_ends))
+
+    def _locate_rows(self, starts: Floats, ends: Floats, vast_bins: list[tuple[float, float]]) -> Floats:
+        """Return a likely mean of each bin's values, if they thin out away from 0.
+
+        The harmonic mean of the edges is exact for a Pareto tail of index 2, and near the middle of a narrow bin.
+        """
+        locations = (starts + ends) / 2
+        for index, (low, high) in enumerate(zip(starts.tolist(), ends.tolist(), strict=True)):
+            if low * high > 0:
+                locations[index] = 2 * low * high / (low + high)
+            elif (low, high) in vast_bins:
+                locations[index] = 0.0
+        # Noise in the empty bins far out must not move the mean.
+        first, last = np.flatnonzero(self.counts > _BIN_SDS * self.noise_sd)[[0, -1]]
+        return np.asarray(np.clip(locations, starts[first], ends[last]))
 
     def _measured_mean(self, measured: MeasuredSum) -> Estimate | None:
         """Return the mean from the sum of the scaled values; None if noise hides the number of values."""
