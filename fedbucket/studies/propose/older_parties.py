@@ -17,6 +17,8 @@ from fedbucket.protocol.settings.tables.regression import WITHHOLDING_VERSION, c
 from fedbucket.protocol.versions import is_older
 from fedbucket.wording import series
 
+_EMPTY_LINES_VERSION = "0.8.0"
+
 
 class OptionalFeature(NamedTuple):
     """A feature that new studies have by default, but that can be left out without changing their question.
@@ -112,6 +114,21 @@ OPTIONAL: Sequence[OptionalFeature] = (
         _use_earlier_regression_version,
     ),
 )
+
+
+def add_supported_reading(settings: FederationSettings, liveness: Liveness) -> FederationSettings:
+    """Let a study from an older draft skip empty lines, if every party is known to be able to.
+
+    A party without a heartbeat may be older, and such a draft must keep working for it.
+    """
+    table = settings.table
+    if table is None or not table.uses_sums or "skip_empty_lines" in table.model_fields_set:
+        return settings
+    versions = [party.version for party in (*liveness.members.values(), liveness.parent)]
+    if any(version is None or is_older(version, _EMPTY_LINES_VERSION) for version in versions):
+        return settings
+    content = json.loads(settings.to_bytes()) | {"table": json.loads(table.without_empty_lines().to_bytes())}
+    return validate(FederationSettings, content, settings.name)
 
 
 def adapt_to_older_parties(

@@ -41,7 +41,7 @@ from fedbucket.studies.members.liveness_text import (
 from fedbucket.studies.propose import proposing
 from fedbucket.studies.propose import start as starting
 from fedbucket.studies.propose.derivation import Derivation, derive_study
-from fedbucket.studies.propose.older_parties import adapt_to_older_parties
+from fedbucket.studies.propose.older_parties import adapt_to_older_parties, add_supported_reading
 from fedbucket.studies.propose.sampling_choice import choose_sampling, find_proposed_share, without_sampling
 from fedbucket.studies.propose.storage import note_large_storage
 from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
@@ -258,7 +258,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
     if plan.settings.metrics.private_score:
         _require_version(liveness, "metrics.private_score", SCORE_VERSION, alternative="turn it off")
     settings, version_notices = adapt_to_older_parties(plan.settings, liveness, request.changes)
-    plan = replace(plan, settings=settings)
+    plan = replace(plan, settings=add_supported_reading(settings, liveness))
     if proposed_share is not None:
         plan = choose_sampling(plan, proposed_share, basis.store)
     if derivation is not None:

@@ -200,8 +200,6 @@ def _complete_table(content: dict[str, Any], changes: Mapping[str, Any]) -> None
         table.pop("holdout", None)
     for name, method in methods.items():
         table.setdefault(name, method)  # a draft may name an earlier method, for members with fedbucket 0.2.0
-    if table.get("version") == 2 and table["method"] == methods["method"]:
-        table.setdefault("skip_empty_lines", True)
     group_column = changes.get("table.baseline.by")
     if isinstance(group_column, str):
         table["baseline"]["by"] = match_name(group_column, table.get("columns", ()))

@@ -100,7 +100,6 @@ def test_approve_shows_quartiles_and_the_sheet_does_not(tmp_path):
     parties.parent("start federation.toml --purpose Audit")
     table = read_settings(parties.store, "cardio.readmission").table
     assert table.typical_sizes == {"days": 300}
-    assert table.skip_empty_lines
 
     screen = parties.run("basel", f"approve client.toml --yes --fingerprint {parties.members.fingerprint}")
     assert "'days' should be in “hours”: our quartiles are 7, 14 and 21" in screen

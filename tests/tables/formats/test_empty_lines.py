@@ -6,11 +6,13 @@ import pandas as pd
 import pytest
 
 from fedbucket.learners.statistics.estimates import plan_statistics_study
+from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FileFormat, Table, read_federation
 from fedbucket.tables.formats.sources import Source, read_raw
 from fedbucket.tables.rows.columns import read_split
 from fedbucket.tables.rows.parsing import read_blocks_to_score
 from tests.support.data.workbooks import write_workbook
+from tests.support.studies.parties import Parties
 from tests.support.ui.command_line import fedbucket
 
 COLUMNS = {"age": {"kind": "numeric"}, "died": {"kind": "category", "levels": ("0", "1")}}
@@ -93,3 +95,19 @@ def test_a_divided_table_loses_its_empty_lines(tmp_path):
     (tmp_path / "all.csv").write_text(PATIENTS + ",\n" * 400)
     fedbucket("new", "study", "--from", "all.csv", "--sites", 2, cwd=tmp_path)
     assert [len(pd.read_csv(file)) for file in (tmp_path / "study").rglob("*.csv")] == [300, 300]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("knows_versions", [True, False])
+def test_a_study_from_an_older_draft_skips_them_or_warns(tmp_path, knows_versions):
+    parties = Parties(tmp_path)
+    parties.invite()
+    parties.admit("basel")
+    with (tmp_path / "basel/rows.csv").open("a") as file:
+        file.write(",\n" * 40)
+    if knows_versions:
+        parties.parent("parent run --once")
+        parties.run("basel", "client run client.toml --once")
+    parties.parent("start federation.toml --name one --purpose Audit --statistics --set table.outcome_required=false")
+    assert read_settings(parties.store, "cardio.one").table.skip_empty_lines == knows_versions
+    assert ("The file has 40 of them" in parties.run("basel", "approve client.toml --show")) != knows_versions

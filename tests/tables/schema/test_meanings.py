@@ -57,6 +57,8 @@ def test_a_duration_is_read_in_days_whatever_its_stored_unit(draft, tmp_path, un
     converted = Source.of(tmp_path / "a.parquet", FileFormat(columns={"stay": {"factor": 1e-9}}))
     assert read_split(converted, settings.table).training.values["stay"].tolist() == DAYS.tolist()
     assert 400 < settings.table.survival.grid[-1] < 800  # the time grid is in days too: the longest stay is 600
+    without_options = settings.table.model_copy(update={"skip_empty_lines": False, "typical_sizes": {}})
+    settings = settings.model_copy(update={"table": without_options})
     assert required_version(settings) == "0.4.0"  # the first release that reads durations in days
 
 

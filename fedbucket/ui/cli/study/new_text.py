@@ -49,9 +49,16 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
             "or replace them by differentially private ones:"
         )
         yield from format_command("  ", ["fedbucket", "statistics", str(file)])
+        if proposal.table.typical_sizes:
+            yield from wrap("Its typical sizes stay without noise, unless you delete them.")
     else:
         caveat = ", and ε does not cover them" if settings.uses_dp else ""
-        yield from wrap(f"Review {file}: every party will see its column names and categories{caveat}.")
+        facts = (
+            "column names, categories and typical sizes"
+            if proposal.table.typical_sizes
+            else "column names and categories"
+        )
+        yield from wrap(f"Review {file}: every party will see its {facts}{caveat}.")
     yield from format_command("next: ", ["fedbucket", "run", str(file)])
 
 
