@@ -23,7 +23,7 @@ from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.output.extreme_sites import warn_of_extreme_sites
+from fedbucket.learners.regression.output.notes import list_warnings
 from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.learners.regression.planning.sparse_inputs import find_sparse_inputs
 from fedbucket.learners.sums.learner import study_of
@@ -101,6 +101,8 @@ def measure(folder: Path, totals: Counter[str]) -> dict[str, Any]:
         doubts += [f"{file.stem}: {doubt}" for doubt in fitness.doubts]
         sparse.update(find_sparse_inputs(table, read_split(file, table).training).keys())
         totals.update({"sites": 1, "numeric columns": len(fitness.checked.profiles)})
+        totals["dates"] += sum(column.kind == "date" for column in table.columns.values())
+        totals["empty levels"] += sum("" in getattr(column, "levels", ()) for column in table.columns.values())
         if file not in pilot:
             totals.update(find_changed_units(table, fitness.checked.profiles))
 
@@ -114,7 +116,7 @@ def measure(folder: Path, totals: Counter[str]) -> dict[str, Any]:
         "sparse": {
             name: {"sites": sites, "width": compare_widths(private, exact, name)} for name, sites in sparse.items()
         },
-        "extreme sites": [notice.sentence for model in (private, exact) for notice in warn_of_extreme_sites(model)],
+        "results": [notice.sentence for model in (private, exact) for notice in list_warnings(model)],
     }
 
 
