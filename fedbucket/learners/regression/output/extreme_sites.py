@@ -37,7 +37,7 @@ def warn_of_extreme_sites(model: RegressionModel) -> Iterator[Notice]:
     for site, weights in contrasts.items():
         contrast = weights - contrasts[median_site]
         log_ratio = float(contrast @ fit.coefficients)
-        margin = Z95 * math.sqrt(max(contrast @ fit.covariance @ contrast, 0.0))
+        margin = Z95 * math.sqrt(max(float(contrast @ fit.covariance @ contrast), 0.0))
         if abs(log_ratio) >= max(math.log(extreme_ratio), math.log(_ORDINARY_RATIO) + margin):
             yield _describe_site(table, site, median_site, log_ratio)
 
