@@ -32,7 +32,7 @@ from fedbucket.ui.cli.consortium.cloud_options import LIBRARIES, PLACEMENT, TERR
 from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 
 # The settings of [table] that `join` does not need, and that older versions would refuse.
-_STUDY_ONLY_SETTINGS = ("outcome_required", "pairs", "site_effects", "solver", "range_method")
+_STUDY_ONLY_SETTINGS = ("outcome_required", "pairs", "site_effects", "solver", "range_method", "skip_empty_lines")
 
 
 @click.command(name="invite")
@@ -163,6 +163,9 @@ def _read_draft(path: Path, yes: bool) -> dict[str, Any]:
     problem = describe_learned_columns(settings)
     if problem:
         raise SettingsError(str(path), [problem])
+    if settings.table is not None:  # older versions would refuse the typical sizes too, so they are not disclosed yet
+        table = settings.table.model_copy(update={"typical_sizes": {}})
+        settings = settings.model_copy(update={"table": table})
     facts = list_public_facts(settings)[:-1]  # the last fact is the sites' sizes, which the invitation leaves out
     if facts:
         click.echo("\n  ".join(["Everyone who gets the invitation will see the following:", *facts]))
