@@ -8,7 +8,7 @@ from typing import Any
 
 from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.update import Learned
-from fedbucket.learners.tasks.code import drop_undefined_metrics, require_usable_metrics
+from fedbucket.learners.tasks.code import drop_undefined_metrics, excuse_failed_metrics, require_usable_metrics
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -29,7 +29,11 @@ def learn_with_metrics(
     assert assignment.client is not None, "a round names its client"
     settings = assignment.settings  # these have passed the consent check, whereas the bucket's might have changed
     if measure is not None and settings.metrics.share == "open":
-        measures, _ = measure(assignment.model, assignment.client.device)  # an early model is expected to be poor
+        try:
+            measures, _ = measure(assignment.model, assignment.client.device)  # an early model is expected to be poor
+        except TaskError as error:
+            warn(excuse_failed_metrics(error, settings))
+            return replace(learn(assignment), metrics={})
         if metrics is None or isinstance(metrics, Mapping):  # anything else is refused below
             metrics = {**measures, **(metrics or {})}
     elif measure is not None and not settings.metrics.private_score:

@@ -131,6 +131,17 @@ def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
     return {name: value for name, value in metrics.items() if name not in undefined}
 
 
+def excuse_failed_metrics(error: TaskError, settings: FederationSettings) -> str:
+    """Return the warning with which a private round continues without metrics, or raise `error`.
+
+    The user's code may have failed on one held-out example, which must not stop the site's training.
+    """
+    is_from_user_code = error.__cause__ is not None
+    if not settings.uses_dp or not is_from_user_code:
+        raise error
+    return f"the update is sent without metrics, because the held-out examples could not be measured: {error}"
+
+
 def require_usable_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, call: str = "metrics()") -> None:
     """Raise TaskError if the metrics are unusable, so that a client fails before its budget is charged.
 

@@ -1,5 +1,6 @@
 """Evaluate a round's global model on a site's held-out rows, if the federation shares metrics."""
 
+import logging
 from collections.abc import Sized
 from typing import cast
 
@@ -11,8 +12,12 @@ from fedbucket.learners.neural.per_example.slots import count_slots, random_slot
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import evaluate
+from fedbucket.learners.tasks.code import excuse_failed_metrics
+from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import ClientSettings
+
+log = logging.getLogger(__name__)
 
 
 def evaluate_global_model(
@@ -47,6 +52,10 @@ def evaluate_global_model(
         slots = random_slots(len(cast(Sized, held_out)), count_slots(declared_rows), uniforms)
         return {}, count_correct(task, module, held_out, client.device, slots, own_model)
 
-    metrics = evaluate(task, module, held_out, client.device)
+    try:
+        metrics = evaluate(task, module, held_out, client.device)
+    except TaskError as error:
+        log.warning("%s: %s", client.id, excuse_failed_metrics(error, settings))
+        return {}, None
     require_usable_metrics(task, metrics, settings.stop)
     return drop_undefined_metrics(metrics, client.id), None
