@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.compiler import is_dynamo_compiling
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
@@ -70,24 +71,32 @@ class _BatchGuard(ValueGuard):
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
-        if function in REPAIRS and _has_invalid_value(function, args, kwargs):
+        if function in REPAIRS and (is_dynamo_compiling() or _has_invalid_value(function, args, kwargs)):
             return super().__torch_function__(function, types, args, kwargs)
         return function(*args, **(kwargs or {}))
 
 
-class ValueCheck(TorchFunctionMode):
+class ValueCheck(ValueGuard):
     """Raises ValueError before torch gets an invalid value, for callers that run single examples and catch errors.
 
     torch's own reaction cannot always be caught: `ctc_loss` corrupts memory, and a GPU becomes unusable.
+    Compiled code cannot branch on a value. Its calls are repaired, and the error is raised when the context ends.
     """
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         """Handle one call of a torch function."""
+        if is_dynamo_compiling():
+            return super().__torch_function__(function, types, args, kwargs)
         if function in REPAIRS and _has_invalid_value(function, args, kwargs):
             raise ValueError(f"{function.__name__} got a value out of range: look for {INVALID_VALUES}")
         return function(*args, **(kwargs or {}))
+
+    def __exit__(self, *error: object) -> None:
+        super().__exit__(*error)  # type: ignore[no-untyped-call]
+        if self.has_invalid:
+            raise ValueError(f"compiled code got a value out of range: look for {INVALID_VALUES}")
 
 
 def _has_invalid_value(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Any) -> bool:

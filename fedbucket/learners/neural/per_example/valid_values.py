@@ -42,6 +42,8 @@ def _is_outside(indices: Tensor, count: int, lowest: int = 0) -> Tensor:
 
 def _detach_rows(values: Tensor, is_invalid: Tensor) -> Tensor:
     """Stop the gradient of each row of `values`, shape (n, …), that has an invalid value."""
+    if not torch.is_grad_enabled():
+        return values
     if values.ndim == 0 or is_invalid.shape[:1] != values.shape[:1]:  # the call has no axis of rows
         return torch.where(is_invalid.any(), values.detach(), values)
     is_invalid_row = is_invalid.unsqueeze(-1).flatten(1).any(dim=1)

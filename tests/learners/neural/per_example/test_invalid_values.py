@@ -16,7 +16,7 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.learners.neural.checks.examples import NoExamples
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.per_example.lazy_rows import LazyRows, bind_rows, split_stacked
-from fedbucket.learners.neural.per_example.non_raising import nan_instead_of_errors
+from fedbucket.learners.neural.per_example.non_raising import ValueCheck, nan_instead_of_errors
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from tests.support.neural.tasks import assignment, make_task, study, trainer
@@ -190,3 +190,30 @@ def test_a_loss_may_use_gradient_checkpointing(method):
 
     dataset = TensorDataset(INPUTS, LABELS)
     np.testing.assert_allclose(train(method, dataset, loss=loss), train(method, dataset), atol=1e-6)
+
+
+def test_a_task_trains_although_its_metrics_reject_a_held_out_label(caplog):
+    task = make_task(
+        model=lambda: nn.Linear(3, 3),
+        data=lambda _, split: TensorDataset(INPUTS, LABELS if split == "train" else with_label(9)),
+        metrics=lambda output, labels: {"loss": functional.cross_entropy(output, labels).item()},
+    )
+    settings = METHODS["one step"]
+    settings = settings.model_copy(update={"metrics": settings.metrics.model_copy(update={"share": "open"})})
+    update = trainer(task, settings, deployed=True)(assignment(settings, initial_model(task, settings), is_first=True))
+    assert update.metrics == {}
+    assert update.difference["weight"].any()
+    assert "sent without metrics" in caplog.text
+
+
+def test_a_compiled_model_is_checked_within_its_graph(caplog):
+    layers = nn.Sequential(nn.Embedding(3, 3))
+    model = torch.compile(layers, backend="eager", fullgraph=True)
+    for _ in range(2):  # the second pass reuses the graph
+        with ValueCheck():
+            assert torch.equal(model(LABELS), layers(LABELS))
+        with pytest.raises(ValueError, match="out of range"), ValueCheck():
+            model(with_label(9))
+    with nan_instead_of_errors():
+        assert model(with_label(9))[ODD_ROW].isnan().all()
+    assert "count as 0" in caplog.text
