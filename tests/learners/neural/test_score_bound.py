@@ -263,3 +263,13 @@ def test_scaling_by_the_held_out_maximum_is_found(tmp_path, peaks):
     np.savetxt(tmp_path / "rows.txt", np.column_stack([np.arange(200), values]), header="id value")
     task = task_of({"model": nn.Identity, "data": data}, version="")
     assert has_dependent_held_out_rows(task, str(tmp_path / "rows.txt")) == bool(peaks)
+
+
+@pytest.mark.parametrize("label", [-1, 4])
+def test_a_held_out_label_beyond_the_classes_fails_with_a_warning(label, caplog):
+    site = SITES["classes"]()
+    assert site.answer([(INPUTS[0], torch.tensor(3))])[FAILED] == 0
+    statistics = site.answer([(INPUTS[0], torch.tensor(label))])
+    assert statistics[FAILED] > 0
+    assert np.linalg.norm(statistics) <= 1
+    assert "a label beyond the classes" in caplog.text

@@ -184,6 +184,8 @@ def _describe_classes(prediction: _Prediction) -> Floats:
     outputs, labels = aligned
     labels = labels.long()
     correct, counted = tally_rows(outputs, labels).sum(dim=0).tolist()
-    share = math.nan if outputs.isnan().any() else correct / max(1, counted)
+    has_known_class = ((labels >= 0) & (labels < outputs.shape[1])).any()
+    has_failed = outputs.isnan().any() or not has_known_class
+    share = math.nan if has_failed else correct / max(1, counted)
     vector = encode_accuracy(share, labels[labels != IGNORED].numpy())
     return vector if counted else np.zeros_like(vector)  # an example without a label has nothing to score

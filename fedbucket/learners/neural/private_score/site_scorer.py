@@ -41,6 +41,10 @@ from fedbucket.wording import join_first_few
 
 log = logging.getLogger(__name__)
 
+_FAILURE_CAUSES = (
+    "an output or a score that is not finite, a label beyond the classes, or an outcome other than 0 and 1"
+)
+
 SCORED_SPLIT = "scored"  # a script's held-out examples; the split "validation" would also be measured exactly
 
 _ROUNDING_TOLERANCE = 1e-4  # some kernels add in an order that varies
@@ -133,7 +137,7 @@ class SiteScorer:
                 causes.append(repr(error))
                 return encode_failure(len(names))
             if vector[FAILED]:
-                causes.append("an output or a score that is not finite, or an outcome other than 0 and 1")
+                causes.append(_FAILURE_CAUSES)
             clamped[vector[find_clamped_cells(len(names))] > 0] += 1
             return vector
 
