@@ -33,6 +33,7 @@ _FIX_BUCKETS = (
     "check that the settings name the right bucket; across clouds, exchange cards again and run `terraform apply`"
 )
 APPLY = "run `terraform apply` to correct the IAM permissions; a change can take a few minutes to propagate"
+_FIX_S3_KEY = "use this party's own access key, and attach its policy, which `fedbucket admit` writes for a consortium"
 _RERUN = "rerun `fedbucket doctor`: each run checks the buckets in a different order"
 
 
@@ -85,15 +86,16 @@ class Permission:
         check = f"{expectation} {self.act} {self.store.url}/{self.prefix}"
         if not self.granted and self.store.url.startswith("file:"):
             return Finding(check=check, sound=None, came="not checked: a local folder has no per-prefix permissions")
+        remedy = _FIX_S3_KEY if self.store.url.startswith("s3:") else APPLY
         try:
             try_action(self.act, self.store, self.prefix, name)
         except AccessDenied as error:
             if self.granted:
-                return Finding(check=check, sound=False, came=str(error), todo=APPLY)
+                return Finding(check=check, sound=False, came=str(error), todo=remedy)
             return Finding(check=check, sound=True, came="refused")
         if self.granted:
             return Finding(check=check, sound=True, came="allowed")
-        return Finding(check=check, sound=False, came="allowed", todo=APPLY)
+        return Finding(check=check, sound=False, came="allowed", todo=remedy)
 
 
 @dataclass(frozen=True)
