@@ -35,6 +35,6 @@ def warn_of_exposing_absence(settings: FederationSettings) -> list[Notice]:
         Notice(
             "absent-site",
             f"Two sums {start}, one of them without a site, reveal that site's exact update.",
-            remedy=f"A quorum of {sites} prevents that: round.quorum is {settings.round.quorum}.",
+            remedy=f"A quorum of {sites} would prevent that, but round.quorum is {settings.round.quorum}.",
         )
     ]

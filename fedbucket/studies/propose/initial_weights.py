@@ -128,7 +128,7 @@ def warn_of_trained_weights(store: Store, settings: FederationSettings, origin: 
         "former-site",
         f"The initial weights were trained on the data of {series(sorted(former_sites))}, which this study leaves out.",
         detail="The new model keeps what those weights have learned.",
-        remedy="If those data must no longer be used, propose the study from untrained weights, without --continue.",
+        remedy="If those data must no longer be used, start from untrained weights, without --continue or --init.",
     )
     return [*notices, warning]
 

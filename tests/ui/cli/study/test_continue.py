@@ -80,7 +80,9 @@ def test_weights_of_a_former_member_get_a_warning(network):
 
     assert warning in start(network, "--from net --name longer --continue")
     assert warning in start(network, "--from longer --name inherited")
-    assert warning in start(network, "net/federation.toml --purpose Try --name loaded --init saved.safetensors")
+    loaded = start(network, "net/federation.toml --purpose Try --name loaded --init saved.safetensors")
+    assert warning in loaded
+    assert "without --continue or --init" in loaded
     assert warning not in start(network, "--from net --name fresh")
 
 
