@@ -7,13 +7,15 @@ from itertools import combinations
 from typing import Any, NamedTuple
 
 from fedbucket.protocol.consortium.liveness import Liveness
-from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.errors import NotFound, SettingsError
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.settings.releases import parse_version, required_version
 from fedbucket.protocol.settings.self_tuning import FIXED_CLIPPING_BIAS, SELF_TUNING, VERSION_SETTINGS
 from fedbucket.protocol.settings.tables.models import SUM_MODELS
 from fedbucket.protocol.settings.tables.regression import WITHHOLDING_VERSION, choose_version
+from fedbucket.protocol.stores import Store
 from fedbucket.protocol.versions import is_older
 from fedbucket.wording import series
 
@@ -116,19 +118,28 @@ OPTIONAL: Sequence[OptionalFeature] = (
 )
 
 
-def add_supported_reading(settings: FederationSettings, liveness: Liveness) -> FederationSettings:
+def add_supported_reading(settings: FederationSettings, liveness: Liveness, store: Store) -> FederationSettings:
     """Let a study from an older draft skip empty lines, if every party is known to be able to.
 
-    A party without a heartbeat may be older, and such a draft must keep working for it.
+    A party without a heartbeat may be older, and such a draft must keep working for it. A study that is already
+    published keeps its reading, so that `start` can be repeated after the heartbeats have changed.
     """
     table = settings.table
     if table is None or not table.uses_sums or "skip_empty_lines" in table.model_fields_set:
         return settings
-    versions = [party.version for party in (*liveness.members.values(), liveness.parent)]
-    if any(version is None or is_older(version, _EMPTY_LINES_VERSION) for version in versions):
+    if not _should_skip_empty_lines(settings.name, liveness, store):
         return settings
     content = json.loads(settings.to_bytes()) | {"table": json.loads(table.without_empty_lines().to_bytes())}
     return validate(FederationSettings, content, settings.name)
+
+
+def _should_skip_empty_lines(study: str, liveness: Liveness, store: Store) -> bool:
+    try:
+        published = read_settings(store, study).table
+    except NotFound:
+        versions = [party.version for party in (*liveness.members.values(), liveness.parent)]
+        return all(version is not None and not is_older(version, _EMPTY_LINES_VERSION) for version in versions)
+    return published is not None and published.skip_empty_lines
 
 
 def adapt_to_older_parties(

@@ -258,7 +258,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
     if plan.settings.metrics.private_score:
         _require_version(liveness, "metrics.private_score", SCORE_VERSION, alternative="turn it off")
     settings, version_notices = adapt_to_older_parties(plan.settings, liveness, request.changes)
-    plan = replace(plan, settings=add_supported_reading(settings, liveness))
+    plan = replace(plan, settings=add_supported_reading(settings, liveness, basis.store))
     if proposed_share is not None:
         plan = choose_sampling(plan, proposed_share, basis.store)
     if derivation is not None:
