@@ -18,6 +18,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 Z95 = 1.959963984540054  # the 97.5th percentile of the standard normal distribution
+_TAIL_PROBABILITY = 0.025  # on each side of a 95 % interval
 _SIGNIFICANT_SDS = 5.0  # standard deviations of noise that the rows at risk must exceed
 
 
@@ -128,6 +129,19 @@ class LifeTable:
                 ends[group] = points[-1].time
         return ends
 
+    def find_omitted_ends(self, state: State) -> list[str]:
+        """Return the groups whose curves lack only the grid's last time, because follow-up seems to end before it."""
+        fit = RegressionState(state)
+        counts = fit.curve_counts.reshape(len(self.groups), -1)
+        last_interval = len(self.grid) - 2
+        groups = []
+        for (group, points), group_counts in zip(self.curves(state).items(), counts, strict=True):
+            has_final_exits = group_counts[-1] > max(NO_ROWS, _SIGNIFICANT_SDS * fit.curve_noise_sd)
+            lacks_last_time = len(points) == last_interval
+            if lacks_last_time and has_final_exits and ends_within(group_counts, last_interval, fit.curve_noise_sd):
+                groups.append(group)
+        return groups
+
     def _keeps_doubtful_point(self, time: float, noise_sd: float) -> bool:
         """Return whether a point stays, with a warning, although follow-up seems to end before it.
 
@@ -177,6 +191,9 @@ class LifeTable:
             margin = Z95 * np.sqrt(np.square(gradient) @ count_variances)
             log_survival = -cumulative_hazard + np.array([0, -margin, margin])
             survival, low, high = np.minimum(1, np.exp(log_survival)).tolist()
+            if noise_sd == 0 and cumulative_hazard <= NO_ROWS:
+                # Greenwood's variance is 0 before the first event, so take the exact binomial limit.
+                low = float(_TAIL_PROBABILITY ** (1 / at_risk))
             if points:  # noise must not let the curve rise
                 survival = min(survival, points[-1].survival)
             # If `survival` was just lowered, the interval must still contain it.

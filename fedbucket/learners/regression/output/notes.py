@@ -85,7 +85,17 @@ def _warn_of_short_follow_up(model: RegressionModel) -> Iterator[Notice]:
     survival = model.table.survival
     if survival is None:
         return
-    for group, time in LifeTable(model.table).find_doubtful_ends(model.state).items():
+    life_table = LifeTable(model.table)
+    shortened = life_table.find_omitted_ends(model.state)
+    if shortened:
+        subject = f" with {survival.group} = {format_first_names(shortened)}" if survival.group else ""
+        yield Notice(
+            "withheld",
+            f"Survival{subject} is not given at {survival.time} = {survival.grid[-1]:g}.",
+            "So many rows are censored in the step before that follow-up may end earlier.",
+            "If it does reach that time, a study with that horizon keeps the point.",
+        )
+    for group, time in life_table.find_doubtful_ends(model.state).items():
         subject = f" with {survival.group} = {group!r}" if survival.group else ""
         yield Notice(
             "doubtful-column",

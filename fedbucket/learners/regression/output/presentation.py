@@ -235,7 +235,8 @@ def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> I
         if missing:
             yield Notice(
                 "withheld",
-                f"There is no survival curve for {format_first_names(missing)}: too few {names.nouns} are at risk.",
+                f"There is no survival curve for {format_first_names(missing)}: too few {names.nouns} are at risk "
+                f"up to the grid's first time, {table.survival.grid[0]:g}.",
             )
 
 

@@ -19,6 +19,7 @@ _MIN_ROWS = 100
 _NEARLY_ALL = 0.9
 _MOST = 0.5  # from this share on, an input is sparse if its other values have a long tail
 _LONG_TAIL_KURTOSIS = 25
+_MAX_SHOWN_SHARE = 0.999  # a larger one could be rounded to 100 %
 
 
 def find_sparse_inputs(table: Table, rows: Columns) -> dict[str, tuple[float, float]]:
@@ -46,7 +47,9 @@ def warn_of_sparse_inputs(table: Table, rows: Columns, code: Code) -> Iterator[N
     sparse = find_sparse_inputs(table, rows)
     if not sparse:
         return
-    findings = [f"{name!r} is {usual:g} in {percent(share)} of the rows" for name, (usual, share) in sparse.items()]
+    findings = [
+        f"{name!r} is {usual:g} in {_format_share(share)} of the rows" for name, (usual, share) in sparse.items()
+    ]
     names = series([repr(name) for name in sparse])
     yield Notice(
         code,
@@ -54,6 +57,10 @@ def warn_of_sparse_inputs(table: Table, rows: Columns, code: Code) -> Iterator[N
         f"{series(findings)}, and a private fit limits the influence of the few other rows.",
         "Recode such an input as a category, such as none, low and high.",
     )
+
+
+def _format_share(share: float) -> str:
+    return f"over {percent(_MAX_SHOWN_SHARE)}" if share > _MAX_SHOWN_SHARE else percent(share)
 
 
 def _measure_kurtosis(values: Floats) -> float:
