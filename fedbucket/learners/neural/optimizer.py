@@ -24,7 +24,7 @@ class LocalOptimizer:
         learning_rate: η > 0.
         momentum: the momentum of "sgd", in [0, 1).
         weight_decay: the factor of an L2 penalty that is added to the gradient. "adamw" decays the weights directly.
-        rate_factors: each parameter's factor on η and on `damping`; None for 1.
+        rate_factors: each parameter's factor on η and on `damping`; None for 1. A tensor has one factor per row.
         damping: an addition to Adam's ε.
         undecayed: the indices of the parameters that get no weight decay.
         may_fuse: whether Adam may use PyTorch's fused kernel, which is faster but rounds differently.
@@ -40,7 +40,7 @@ class LocalOptimizer:
         learning_rate: float,
         momentum: float = 0.0,
         weight_decay: float = 0.0,
-        rate_factors: Sequence[float] | None = None,
+        rate_factors: Sequence[float | Tensor] | None = None,
         damping: float = 0.0,
         undecayed: Sequence[int] = (),
         may_fuse: bool = False,
@@ -49,8 +49,15 @@ class LocalOptimizer:
         self._kind = kind
         self._learning_rate = learning_rate
         self._momentum = momentum
-        factors = rate_factors or [1.0] * len(self._parameters)
-        self._groups = [(factor, 0.0 if index in undecayed else weight_decay) for index, factor in enumerate(factors)]
+        self._groups: list[tuple[float, float]] = []
+        self._row_shares: dict[Tensor, Tensor] = {}  # each row's factor, relative to its parameter's largest
+        for index, parameter in enumerate(self._parameters):
+            factor = rate_factors[index] if rate_factors else 1.0
+            if isinstance(factor, Tensor):
+                shares = (factor / factor.max()).to(parameter)
+                self._row_shares[parameter] = shares.reshape(-1, *[1] * (parameter.ndim - 1))
+                factor = float(factor.max())
+            self._groups.append((factor, 0.0 if index in undecayed else weight_decay))
         self._damping = damping
         self._may_fuse = may_fuse
         self.state: dict[int, dict[str, Tensor]] = {}
@@ -72,8 +79,14 @@ class LocalOptimizer:
     @torch.no_grad()
     def step(self) -> None:
         """Take one step along the gradients."""
+        before = {parameter: parameter.clone() for parameter in self._row_shares}
+        for parameter, shares in self._row_shares.items():
+            if parameter.grad is not None and self._kind != "sgd":
+                parameter.grad /= shares  # for Adam, that equals multiplying the damping by the shares
         for factor, decay in set(self._groups):
             self._step_group(factor, decay)
+        for parameter, shares in self._row_shares.items():
+            parameter.copy_(before[parameter].lerp(parameter, shares))
 
     def _step_group(self, factor: float, decay: float) -> None:
         rate = factor * self._learning_rate

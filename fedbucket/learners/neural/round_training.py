@@ -4,7 +4,7 @@ There are three ways to train: with example-level privacy, with the built-in tra
 """
 
 import logging
-from collections.abc import Iterable, Sized
+from collections.abc import Iterable, Sequence, Sized
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -241,7 +241,7 @@ class RoundTrainer:
 
 def _choose_rate_factors(
     task: Task, module: Module, dataset: Dataset[Any], assignment: Assignment, device: str, seed: int
-) -> tuple[list[float] | None, tuple[int, ...]]:
+) -> tuple[Sequence[float | Tensor] | None, tuple[int, ...]]:
     """Return the arguments `rate_factors` and `undecayed` of `fit`. A regression's bias may be moved."""
     factors = _read_rate_factors(module, assignment)
     if factors is None:
@@ -251,9 +251,7 @@ def _choose_rate_factors(
     scale = adapt_output_layer(task, module, dataset, device, may_centre=is_early)
     if scale is None:
         return factors, ()
-    for index in scale.indices:
-        factors[index] *= scale.factor
-    return factors, scale.indices
+    return scale.multiply(factors), scale.indices
 
 
 def _read_rate_factors(module: Module, assignment: Assignment) -> list[float] | None:

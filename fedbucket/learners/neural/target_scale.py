@@ -1,11 +1,11 @@
 """Fit a regression's output layer to the unit of its targets, for baselines and local epochs without noise.
 
 Adam moves a weight by about its rate per step, whatever the gradient, so a usual rate never reaches a target such as a
-price. Multiplying the output layer's rate by a constant trains the model as if the targets were divided by it.
+price. Multiplying an output's rate by a constant trains it as if its targets were divided by that constant.
 Moving its bias to the targets' mean, once, trains it as if they were centred.
 """
 
-from collections.abc import Sized
+from collections.abc import Sequence, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, cast
@@ -17,18 +17,25 @@ from torch.utils.data import Dataset, Subset
 from fedbucket.learners.neural.assessment.evaluation import run_batches
 from fedbucket.learners.neural.data.collation import collate_examples
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.rehearsal.risks import find_scores
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
+
+OutputLayer = nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
 
 _MAX_EXAMPLES = 256
 
 
 @dataclass(frozen=True)
 class OutputScale:
-    """The output layer's parameters, as indices in `module.parameters()`, and the factor on their rate."""
+    """The output layer's parameters, as indices in `module.parameters()`, and each output's factor on its rate."""
 
     indices: tuple[int, ...]
-    factor: float
+    factor: float | Tensor
+
+    def multiply(self, factors: Sequence[float | Tensor]) -> list[float | Tensor]:
+        """Return the factors of all parameters, with this scale applied to those of the output layer."""
+        return [factor * self.factor if index in self.indices else factor for index, factor in enumerate(factors)]
 
 
 @restores_loss
@@ -40,8 +47,8 @@ def adapt_output_layer(
         (first,) = collate_examples(task, [dataset[0]])
     if not isinstance(first.targets, Tensor) or not first.targets.is_floating_point():
         return None
-    layer = _find_output_layer(task, module, dataset, device)
-    if layer is None:
+    layer = find_output_layer(task, module, dataset, device)
+    if type(layer) is not nn.Linear:
         return None
 
     examples = len(cast(Sized, dataset))
@@ -51,27 +58,26 @@ def adapt_output_layer(
     is_regression = False
     for batch, output in run_batches(task, module, Subset(dataset, rows.tolist()), device):
         targets = batch.targets.to(device)
-        if targets.numel() != output.numel():
+        if not isinstance(output, Tensor) or targets.numel() != output.numel():
             return None
         perfect_output = targets.reshape(output.shape).to(output)
         sizes.append(perfect_output.abs().reshape(-1, layer.out_features))
         batch_errors.append((perfect_output - output).reshape(-1, layer.out_features))
-        if sizes[-1].nanmean() > 1:
+        if (sizes[-1].nanmean(dim=0) > 1).any():
             is_regression = _has_zero_loss(task, perfect_output, targets)
 
-    # Of several outputs, the smallest decides, because a rate that is too high is worse than one that is too low.
-    size = float(torch.cat(sizes).nanmean(dim=0).min())
-    if not (is_regression and size > 1):
+    size = torch.cat(sizes).nanmean(dim=0)
+    if not (is_regression and (size > 1).any()):
         return None
     errors = torch.cat(batch_errors)
     if may_centre and _has_initial_bias(layer):
-        shift = errors.nanmean(dim=0)
+        shift = errors.nanmean(dim=0).nan_to_num()  # a site may lack one of the targets
         layer.bias.detach().add_(shift)
         errors = errors - shift
-    error = float(errors.abs().nanmean(dim=0).min())
+    factors = torch.minimum(size, errors.abs().nanmean(dim=0)).nan_to_num().clamp(min=1)
     own = {id(parameter) for parameter in layer.parameters()}
     indices = tuple(index for index, parameter in enumerate(module.parameters()) if id(parameter) in own)
-    return OutputScale(indices, factor=max(1.0, min(size, error)))
+    return OutputScale(indices, factor=factors if len(factors) > 1 else float(factors))
 
 
 def _has_initial_bias(layer: nn.Linear) -> bool:
@@ -79,23 +85,25 @@ def _has_initial_bias(layer: nn.Linear) -> bool:
     return layer.bias is not None and layer.bias.requires_grad and bool(layer.bias.abs().max() <= 1)
 
 
-def _find_output_layer(task: Task, module: nn.Module, dataset: Dataset[Any], device: str) -> nn.Linear | None:
-    """Return the linear layer whose output is the model's, up to its shape."""
+def find_output_layer(task: Task, module: nn.Module, dataset: Dataset[Any], device: str) -> OutputLayer | None:
+    """Return the layer whose output is the model's, up to its shape."""
     outputs: dict[Any, Tensor] = {}
 
-    def record(layer: nn.Module, _inputs: Any, output: Tensor) -> None:
-        outputs[layer] = output
+    def record(layer: nn.Module, _inputs: Any, output: Any) -> None:
+        if isinstance(output, Tensor):  # a subclass may return anything
+            outputs[layer] = output
 
     with ExitStack() as hooks:
         for layer in module.modules():
-            if type(layer) is nn.Linear:
+            if isinstance(layer, OutputLayer):
                 hooks.enter_context(layer.register_forward_hook(record))
         _, output = next(run_batches(task, module, Subset(dataset, [0]), device))
+    output = find_scores(output)
     if not isinstance(output, Tensor):
         return None
-    for linear, own_output in outputs.items():
+    for candidate, own_output in outputs.items():
         if own_output.data_ptr() == output.data_ptr() and own_output.numel() == output.numel():
-            return cast(nn.Linear, linear)
+            return cast(OutputLayer, candidate)
     return None
 
 

@@ -43,7 +43,7 @@ def fit(
     device: str,
     checkpointer: Checkpointer = NO_CHECKPOINTS,
     private: bool = False,
-    rate_factors: Sequence[float] | None = None,
+    rate_factors: Sequence[float | torch.Tensor] | None = None,
     damping: float = 0.0,
     undecayed: Sequence[int] = (),
 ) -> list[float]:

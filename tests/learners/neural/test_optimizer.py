@@ -65,3 +65,17 @@ def test_weights_in_another_memory_order_are_not_fused():
     weight.grad = torch.tensor([[1.0, 1.0], [-1.0, 1.0], [-1.0, -1.0]])
     LocalOptimizer([weight], "adam", 0.5, may_fuse=True).step()
     torch.testing.assert_close(weight, -0.5 * weight.grad)
+
+
+@pytest.mark.parametrize("kind", ["sgd", "adamw"])
+def test_a_factor_per_row_trains_each_row_as_a_tensor_of_its_own(kind):
+    matrix = torch.ones(2, 3, dtype=torch.float64)
+    rows = [row.clone() for row in matrix]
+    together = LocalOptimizer([matrix], kind, 0.1, rate_factors=[torch.tensor([1.0, 500.0])], damping=0.3)
+    apart = LocalOptimizer(rows, kind, 0.1, rate_factors=[1.0, 500.0], damping=0.3)
+    for step in range(3):
+        for tensor in (matrix, *rows):
+            tensor.grad = tensor + step
+        together.step()
+        apart.step()
+    assert torch.allclose(matrix, torch.stack(rows))

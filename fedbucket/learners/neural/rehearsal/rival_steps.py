@@ -1,4 +1,4 @@
-"""The Adam steps of a baseline. All trials take turns with one module, so a frozen base is in memory only once."""
+"""The Adam steps of baselines and of personalising. All trials share one module, so a frozen base is in memory once."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -65,27 +65,25 @@ def build_initial_module(task: Task, seed: int, initial: bytes | None) -> Module
     return module
 
 
-class RivalModel:
-    """A baseline's module and examples. The loss always gets whole batches, because it may compare rows."""
+class AdamModel:
+    """A module and its examples. The loss always gets whole batches, because it may compare rows.
 
-    def __init__(self, task: Task, dataset: Dataset[Any], setup: RivalSetup) -> None:
+    Attributes:
+        rate_factors: each parameter's factor on the rate, as in `LocalOptimizer`.
+    """
+
+    def __init__(self, task: Task, module: Module, dataset: Dataset[Any], setup: RivalSetup) -> None:
         self.task = task
-        self.module = build_initial_module(task, setup.train.seed, setup.initial).to(setup.device)
+        self.module = module
         self.batch_size = min(_MAX_BATCH_SIZE, setup.train.batch_size or _MAX_BATCH_SIZE)
         self._dataset = dataset
         self._tensors = tensors_of_task(task, dataset)
         self._device = setup.device
         self._settings = setup.train.model_copy(update={"optimizer": "adam"})
-        fit_exact_scales(task, self.module, dataset, setup.device)
-        self._output_scale = adapt_output_layer(task, self.module, dataset, setup.device, may_centre=True)
-
-        self._frozen = set(list_frozen(self.module))
-        self._trained = {name: weight for name, weight in self.module.named_parameters() if weight.requires_grad}
-        arrays = views_of({name: weight.detach() for name, weight in self._trained.items()})
-        self.pretrained = find_pretrained(arrays)
-        self._pretrained_share = min(1, choose_pretrained_rate([arrays[name] for name in self.pretrained]) / USUAL_RATE)
-        norms: list[Any] = [layer for layer in self.module.modules() if is_batch_norm(layer)]
-        self._fresh_norms = {norm: norm.momentum for norm in norms if norm.momentum and norm.num_batches_tracked == 0}
+        self._frozen = set(list_frozen(module))
+        self.trained = {name: weight for name, weight in module.named_parameters() if weight.requires_grad}
+        self.pretrained = find_pretrained(views_of({name: weight.detach() for name, weight in self.trained.items()}))
+        self.rate_factors: list[float | Tensor] = [1.0 for _ in module.parameters()]
         self.initial_state = self.copy_state()
 
     def copy_state(self) -> State:
@@ -96,25 +94,20 @@ class RivalModel:
         self.module.load_state_dict(state, strict=False)
 
     def create_optimizer(self, rate: float) -> LocalOptimizer:
-        """Return Adam at `rate`, which is smaller for pretrained weights, and follows a regression's unit."""
-        names = [name for name, _ in self.module.named_parameters()]
-        factors = [self._pretrained_share if name in self.pretrained else 1.0 for name in names]
-        if self._output_scale is not None:
-            for index in self._output_scale.indices:
-                factors[index] *= self._output_scale.factor
-        return LocalOptimizer(self.module.parameters(), "adam", rate, rate_factors=factors, may_fuse=True)
+        return LocalOptimizer(self.module.parameters(), "adam", rate, rate_factors=self.rate_factors, may_fuse=True)
+
+    def start_training(self) -> None:
+        start_training(self.module, private=False)
 
     def take_step(self, rows: Tensor, optimizer: LocalOptimizer) -> float | None:
         """Train on one batch, and return its loss; None if that is not finite, as Cox's may be without an event."""
-        for norm, momentum in self._fresh_norms.items():  # otherwise early checks would see the statistics 0 and 1
-            norm.momentum = max(momentum, _WARM_STEPS / (_WARM_STEPS + int(norm.num_batches_tracked)))
         optimizer.zero_grad()
         loss = self._differentiate(rows)
         if not np.isfinite(loss):
             return None
         densify_gradients(self.module, self._settings)
         if self._settings.gradient_clip is not None:
-            torch.nn.utils.clip_grad_norm_(self._trained.values(), self._settings.gradient_clip)
+            torch.nn.utils.clip_grad_norm_(self.trained.values(), self._settings.gradient_clip)
         optimizer.step()
         return loss
 
@@ -144,6 +137,29 @@ class RivalModel:
             return compute_loss(self.task, self.module, parts, self._device)
 
 
+class RivalModel(AdamModel):
+    """A baseline's module. Its rate is smaller for pretrained weights, and follows a regression's unit."""
+
+    def __init__(self, task: Task, dataset: Dataset[Any], setup: RivalSetup) -> None:
+        module = build_initial_module(task, setup.train.seed, setup.initial).to(setup.device)
+        fit_exact_scales(task, module, dataset, setup.device)
+        output_scale = adapt_output_layer(task, module, dataset, setup.device, may_centre=True)
+        super().__init__(task, module, dataset, setup)
+
+        pretrained = views_of({name: self.trained[name].detach() for name in self.pretrained})
+        pretrained_share = min(1, choose_pretrained_rate(list(pretrained.values())) / USUAL_RATE)
+        self.rate_factors = [pretrained_share if name in pretrained else 1.0 for name, _ in module.named_parameters()]
+        if output_scale is not None:
+            self.rate_factors = output_scale.multiply(self.rate_factors)
+        norms: list[Any] = [layer for layer in module.modules() if is_batch_norm(layer)]
+        self._fresh_norms = {norm: norm.momentum for norm in norms if norm.momentum and norm.num_batches_tracked == 0}
+
+    def take_step(self, rows: Tensor, optimizer: LocalOptimizer) -> float | None:
+        for norm, momentum in self._fresh_norms.items():  # otherwise early checks would see the statistics 0 and 1
+            norm.momentum = max(momentum, _WARM_STEPS / (_WARM_STEPS + int(norm.num_batches_tracked)))
+        return super().take_step(rows, optimizer)
+
+
 class Descent:
     """One training at one rate, which can be paused while others use the module.
 
@@ -152,7 +168,7 @@ class Descent:
         losses: the finite losses of the batches in the latest call of `advance`.
     """
 
-    def __init__(self, model: RivalModel, state: State, rows: Tensor, rate: float) -> None:
+    def __init__(self, model: AdamModel, state: State, rows: Tensor, rate: float) -> None:
         self.state = state
         self.steps = 0
         self.losses: list[float] = []
@@ -165,16 +181,20 @@ class Descent:
         model = self._model
         model.load_state(self.state)
         self.losses = []
-        start_training(model.module, private=False)
+        model.start_training()
         with model.task.blamed("training"):
             while self.steps < until_step:
                 loss = model.take_step(next(self._batches), self._optimizer)
                 if loss is not None:
                     self.losses.append(loss)
                 self.steps += 1
+                self.record_step()
                 if is_overdue():
                     break
         self.state = model.copy_state()
+
+    def record_step(self) -> None:
+        """Let a subclass see the weights after each step."""
 
 
 def _draw_batches(rows: Tensor, size: int) -> Iterator[Tensor]:
