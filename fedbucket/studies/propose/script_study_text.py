@@ -26,6 +26,8 @@ from fedbucket.wording import count, join_first_few
 
 Weights = Mapping[str, NDArray[Any]]
 
+_MAX_SIZE_RATIO = 10  # of the largest site's examples to the smallest one's, for local epochs
+
 
 def list_script_fields(
     folder: Path,
@@ -82,7 +84,7 @@ def list_script_notices(settings: FederationSettings, weights: Weights, classes:
         classes: the number of classes, if the model is known to be a classifier.
     """
     if settings.train.exact_updates is not None:
-        return list(_note_pretrained(settings, weights))
+        return [*_warn_of_unequal_sites(settings), *_note_pretrained(settings, weights)]
     if not settings.uses_dp:
         return []
     dimension = count_noised_weights(settings, layout.layout_of(layout.dump(weights, {})))
@@ -101,6 +103,20 @@ def list_script_notices(settings: FederationSettings, weights: Weights, classes:
         sentence = "Noise can make the variances of batch normalisation negative."
         notices.append(Notice("excess-noise", sentence, remedy="Use group normalisation."))
     return notices
+
+
+def _warn_of_unequal_sites(settings: FederationSettings) -> Iterator[Notice]:
+    """A small site takes fewer steps per epoch, and also weighs less in the average, so its size counts twice."""
+    smallest = min(settings.client, key=lambda entry: entry.examples)
+    largest = max(settings.client, key=lambda entry: entry.examples)
+    if settings.train.has_script_epochs and largest.examples > _MAX_SIZE_RATIO * smallest.examples:
+        sizes = f"{largest.id} has {largest.examples:,} examples, and {smallest.id} has {smallest.examples:,}"
+        yield Notice(
+            "tiny-sites",
+            f"The sites are of very unequal size: {sizes}.",
+            "With local epochs, the model may never learn the classes or cases that only the small sites have.",
+            "Leave out local_epochs: with one step per round, every example counts equally.",
+        )
 
 
 def _describe_exact_training(settings: FederationSettings, weights: Weights) -> str:

@@ -300,3 +300,24 @@ def test_a_new_task_has_these_rates_unless_a_party_is_too_old(tmp_path):
     reduced, (notice,) = adapt_to_older_parties(settings, liveness, ())
     assert b"auto_rates" not in reduced.published
     assert "pretrained" in notice.line
+
+
+@pytest.mark.lengthy
+def test_two_targets_of_different_sizes_are_both_learned():
+    def draw_two(rows):
+        inputs, targets = draw(rows)
+        return inputs, torch.cat([3e5 + 5e4 * targets, inputs[:, 2:]], dim=1)
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 16), nn.ReLU(), nn.Linear(16, 2))
+    run = fedbucket.simulate(model, {"a": draw_two(200), "b": draw_two(210)}, nn.MSELoss(), **FEDAVG, **QUICK)
+    inputs, targets = draw_two(500)
+    unexplained = (run.model()(inputs) - targets).square().mean(dim=0) / targets.var(dim=0)
+    assert unexplained.tolist() == pytest.approx([0, 0], abs=0.15)
+
+
+@pytest.mark.parametrize(("largest", "epochs", "is_warned"), [(601, 1, True), (600, 1, False), (601, None, False)])
+def test_local_epochs_at_unequal_sites_get_a_warning(tmp_path, capsys, largest, epochs, is_warned):
+    sizes = {"city": largest, "hill": 60}
+    fedbucket.new_from_model(tmp_path / "loop", nn.Linear(3, 1), sizes, epsilon=None, local_epochs=epochs)
+    assert ("Leave out local_epochs" in capsys.readouterr().err) == is_warned
