@@ -46,6 +46,8 @@ def percent(share: float | None) -> str:
 
 def label(name: str) -> str:
     """Return a metric's display name: auc → AUC."""
+    if of_label := re.fullmatch(r"(auc|predicted_over_observed)_label_(\d+)", name):
+        return f"{label(of_label[1])} of label {of_label[2]}"
     if name in {"log_loss", "calibration_error", "predicted_over_observed", "share_above_cap", "loss_of_constant"}:
         return name.replace("_", " ")
     return {"auc": "AUC", "r2": "r²", "mae": "MAE", "mse": "MSE", "rmse": "RMSE"}.get(name, name)

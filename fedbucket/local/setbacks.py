@@ -9,7 +9,7 @@ from typing import Any
 from fedbucket.learners.results.baseline_checks import is_overall_error
 from fedbucket.learners.results.comparison import metric_order
 from fedbucket.learners.results.lenient import as_numbers
-from fedbucket.learners.results.scores import Scores, combine_scores, gains, is_error
+from fedbucket.learners.results.scores import Scores, combine_scores, drop_label_metrics, gains, is_error
 from fedbucket.local.comparison import Comparison
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FedAdaptive, FederationSettings
@@ -36,7 +36,7 @@ def warn_of_setbacks(
         return
     constant = _combine(comparison.constant, sets)
     initial = _combine(comparison.initial, sets)
-    names = metric_order(final.metrics)
+    names = metric_order(drop_label_metrics(final.metrics))
     names.sort(key=is_error)  # a score is easier to read than a loss
 
     for name in names:

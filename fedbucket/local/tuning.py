@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.learners.results.scores import RATIO, has_known_direction, is_error
+from fedbucket.learners.results.scores import RATIO, find_label, has_known_direction, is_error
 from fedbucket.local.executor import Executor, value_of
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.settings import FederationSettings
@@ -75,6 +75,8 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
         for name in (metrics["federated"].keys() & metrics["constant"].keys()) - {RATIO}:
             federated_values.setdefault(name, []).append(metrics["federated"][name])
             constant_values.setdefault(name, []).append(metrics["constant"][name])
+    if summary.get("rehearsal") and "loss" in federated_values:
+        federated_values = _drop_untested(federated_values)
     if not federated_values:
         return False
 
@@ -86,6 +88,14 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
         if is_significant and _beats_constant(name, fmean(federated_values[name]), fmean(constant_values[name])):
             return False
     return True
+
+
+def _drop_untested(values: Mapping[str, list[float]]) -> dict[str, list[float]]:
+    """Drop a rehearsal's further measures without an interval, in one of which a useless model could win by chance."""
+    untested = {name for name in values if find_label(name) is not None}
+    if untested:
+        untested.add("auc")  # the labels' mean
+    return {name: by_set for name, by_set in values.items() if name not in {*untested, "r2", "mae"}}
 
 
 def _beats_constant(metric: str, model: float, constant: float) -> bool:

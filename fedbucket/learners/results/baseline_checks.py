@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 
-from fedbucket.learners.results.scores import ONE_SIDED_ERRORS, Scores, gains, is_error
+from fedbucket.learners.results.scores import ONE_SIDED_ERRORS, Scores, drop_label_metrics, gains, is_error
 from fedbucket.protocol.notices import Notice
 from fedbucket.wording import capitalize_first, join_first_few, label, metric
 
@@ -69,9 +69,8 @@ def _is_no_better(model: Scores, constant: Scores, name: str) -> bool:
 
 def _list_below_chance(baseline: Scores, federated: Scores, constant: Scores) -> list[str]:
     """Return the measures of rank, such as the AUC, by which only the baseline has the rows in the wrong order."""
-    names = [
-        name for name in gains(baseline, federated) if constant.metrics.get(name) == _CHANCE and not is_error(name)
-    ]
+    of_constant = drop_label_metrics(constant.metrics)  # one of many labels can be in the wrong order by chance
+    names = [name for name in gains(baseline, federated) if of_constant.get(name) == _CHANCE and not is_error(name)]
     return [name for name in names if baseline.metrics[name] < _BELOW_CHANCE < federated.metrics[name]]
 
 

@@ -33,6 +33,7 @@ _SCORE_PATTERN = re.compile(
 _REVERSING_PATTERN = re.compile(
     r"^1_|(^|_)(minus|inverse|gap|diff|difference|drop|reduction|skill|within|explained)(_|$)"
 )
+_LABEL_METRIC = re.compile(rf"(auc|{RATIO})_label_(\d+)")
 _ACRONYM = r"[A-Z]+(?![a-z])"  # "MSE" in "MSELoss": a capital before a lowercase letter starts the next word
 _PLAIN_WORD = r"[A-Z]?[a-z]+"  # "Loss" or "loss"
 _WORD_IN_NAME = re.compile(f"{_ACRONYM}|{_PLAIN_WORD}")
@@ -107,6 +108,27 @@ class Gain(Document):
     high: float | None = None
 
 
+def name_label_metric(metric: str, label: int) -> str:
+    """Return the name of a metric of one of several yes-or-no labels, such as "auc_label_0"."""
+    return f"{metric}_label_{label}"
+
+
+def find_label(metric: str) -> int | None:
+    """Return the label in a result of `name_label_metric`; None for a metric of the whole model."""
+    match = _LABEL_METRIC.fullmatch(metric)
+    return int(match[2]) if match else None
+
+
+def drop_label_metrics(metrics: Metrics) -> Metrics:
+    """Return the metrics of the whole model. Those of all labels are too many for each round's record."""
+    return {name: value for name, value in metrics.items() if find_label(name) is None}
+
+
+def is_ratio(metric: str) -> bool:
+    """Return whether a metric is `RATIO`, of a model or of one of its labels."""
+    return metric.partition("_label_")[0] == RATIO
+
+
 def is_error(metric: str) -> bool:
     """Return whether lower is better, by a metric's name: "mae", "log_loss" or "MSELoss", but not "neg_log_loss"."""
     # Split at punctuation and at changes of case: "MSELoss" gives "mse" and "loss".
@@ -134,7 +156,7 @@ def has_known_direction(metric: str) -> bool:
 
 def note_unknown_directions(metrics: Iterable[str]) -> list[Notice]:
     """Return a note on the metrics that get no gain, because their names do not show which way is better."""
-    unknown = [name for name in metrics if name != RATIO and not has_known_direction(name)]
+    unknown = [name for name in metrics if not is_ratio(name) and not has_known_direction(name)]
     if not unknown:
         return []
     sentence = f"No gain is given for {series(unknown)}: the name does not show whether higher or lower is better."
@@ -144,7 +166,7 @@ def note_unknown_directions(metrics: Iterable[str]) -> list[Notice]:
 @renamed_arguments(over="reference")
 def gains(model: Scores, reference: Scores) -> dict[str, Gain]:
     """Return the gain of `model` over another model on the same rows, by metric."""
-    names = [name for name in model.metrics if name in reference.metrics and name != RATIO]
+    names = [name for name in model.metrics if name in reference.metrics and not is_ratio(name)]
     return {name: _gain(model, reference, name) for name in names}
 
 

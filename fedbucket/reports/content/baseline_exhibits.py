@@ -16,6 +16,7 @@ from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS, MODE
 from fedbucket.learners.results.exhibits import CI, Axis, Figure, Mark, RoundsPlot, Row, Table
 from fedbucket.learners.results.gains import PERSONALIZED_NOTE, describe_worse_off_clients, gains_of, worst_first
 from fedbucket.learners.results.rounding import NOT_GIVEN
+from fedbucket.learners.results.scores import RATIO, find_label, name_label_metric
 from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.run_summary import GradientNorms
 from fedbucket.reports.content.site_comparison import (
@@ -137,9 +138,10 @@ def tabulate_rivals(run: RunFacts) -> Iterator[Table]:
     """Yield a row of test metrics for each model and, if the sites have test rows of their own, a row for each site."""
     if not run.results:
         return
+    names = [name for name in run.results if find_label(name) is None]
 
     def format_row(heading: str, results: Mapping[str, MetricComparison], model: str) -> Row:
-        return Row(heading, tuple(_format_value(results[name], model) for name in run.results))
+        return Row(heading, tuple(_format_value(results[name], model) for name in names))
 
     has_own_rows = any(client.uses_own_rows for client in run.by_client)
     rows = []
@@ -149,12 +151,25 @@ def tabulate_rivals(run: RunFacts) -> Iterator[Table]:
         elif not has_own_rows:
             rows += [format_row(f"{client.client} alone", client.results, model) for client in run.by_client]
     caveat = " (exact figures, not covered by ε)" if run.private else ""
-    yield Table("rivals", f"On {describe_test_set(run)}{caveat}", ("", *map(label, run.results)), tuple(rows))
+    yield Table("rivals", f"On {describe_test_set(run)}{caveat}", ("", *map(label, names)), tuple(rows))
+    yield from _tabulate_labels(run)
     if has_own_rows:
         leading = list_site_metrics(run)[0]
         unscored = [client.client for client in run.by_client if leading not in client.results]
         notes = (f"The {label(leading)} is undefined on the test rows of {series(unscored)}.",) if unscored else ()
         yield replace(tabulate_sites(run, leading), notes=notes)
+
+
+def _tabulate_labels(run: RunFacts) -> Iterator[Table]:
+    """Yield a table with a row for each yes-or-no label, if the model has several."""
+    metrics = ("auc", RATIO)
+    rows = []
+    for number in sorted({number for number in map(find_label, run.results) if number is not None}):
+        results = [run.results.get(name_label_metric(name, number)) for name in metrics]
+        cells = [_format_value(result, "federated") if result else NOT_GIVEN for result in results]
+        rows.append(Row(f"label {number}", tuple(cells)))
+    if rows:
+        yield Table("labels", "The federated model on those rows, by label", ("", *map(label, metrics)), tuple(rows))
 
 
 def tabulate_sites(run: RunFacts, name: str) -> Table:

@@ -37,7 +37,7 @@ class RehearsedRun(Run):
         tables = list(tabulate_rivals(self._recorded.run))
         for table in tables:
             lines += describe_table(table)
-        has_only_test_table = len(tables) == 1  # the answer would then repeat it
+        has_only_test_table = bool(tables) and tables[-1].name in ("rivals", "labels")  # the answer would repeat it
         sentences = list(self._recorded.result.context)
         if not has_only_test_table and not has_private_score:
             sentences.insert(0, self.result.answer or self.ending)

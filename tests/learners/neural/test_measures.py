@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from sklearn.metrics import log_loss, roc_auc_score
+from sklearn.metrics import log_loss, mean_absolute_error, r2_score, roc_auc_score
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
@@ -85,7 +85,9 @@ def test_rows_of_one_class_have_no_auc():
 
 def test_targets_of_another_shape_are_not_broadcast():
     measures, _ = measure(AMOUNTS + 100, AMOUNTS[:, 0], nn.MSELoss())
-    assert measures == pytest.approx({"loss": 1e4, "loss_of_constant": AMOUNTS.var(correction=0).item()}, rel=1e-3)
+    variance = AMOUNTS.var(correction=0).item()
+    expected = {"loss": 1e4, "loss_of_constant": variance, "mae": 100, "r2": 1 - 1e4 / variance}
+    assert measures == pytest.approx(expected, rel=1e-3)
 
 
 def test_the_constant_suits_the_loss():
@@ -227,3 +229,46 @@ def test_a_batch_without_labels_does_not_hide_miscalibration():
     logits, labels = draw_classes(4, rows=3300)
     labels[1100:] = -100
     assert "miscalibrated" in measure(3 * logits, labels, loss=None)[1]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("loss", [nn.MSELoss(), nn.L1Loss(), nn.HuberLoss()])
+@pytest.mark.parametrize("targets", [AMOUNTS, AMOUNTS[:, 0], torch.cat([AMOUNTS, RISKS], dim=1), AMOUNTS + 1e8])
+def test_a_regression_has_r2_and_its_absolute_error(loss, targets):
+    outputs = (0.7 * targets + 0.3 * targets.roll(1, dims=0)).reshape(1100, -1)
+    measures, _ = measure(outputs, targets, loss)
+    assert measures["r2"] == pytest.approx(r2_score(targets.double(), outputs.double()))
+    assert measures["mae"] == pytest.approx(mean_absolute_error(targets.double(), outputs.double()))
+
+
+@pytest.mark.parametrize("loss", [nn.PoissonNLLLoss(), lambda out, y: (out - y.log()).square().mean()])
+def test_outputs_in_other_units_have_no_r2(loss):
+    measures, _ = measure(AMOUNTS.log() + 0.1, AMOUNTS, loss)
+    assert measures.keys().isdisjoint({"r2", "mae"})
+
+
+def test_padding_that_the_loss_ignores_is_no_error():
+    measures, _ = measure(AMOUNTS + 100, AMOUNTS * EVENTS, lambda out, y: ((out - y).square() * (y > 0)).mean())
+    assert measures["mae"] == pytest.approx(100)
+
+
+def test_equal_targets_have_no_r2():
+    measures, _ = measure(RISKS, torch.full((1100, 1), 0.3), nn.MSELoss())
+    assert measures.keys() & {"r2", "mae"} == {"mae"}
+
+
+@pytest.mark.parametrize(("to_output", "loss"), [(torch.logit, nn.BCEWithLogitsLoss()), (torch.clone, nn.BCELoss())])
+def test_each_label_has_its_auc_and_ratio(to_output, loss):
+    risks = torch.cat([RISKS, RISKS.flip(0) / 3, RISKS / 1000], dim=1)
+    measures, codes = measure(to_output(risks), torch.cat([EVENTS, EVENTS, 0 * EVENTS], dim=1), loss)
+    areas = [roc_auc_score(EVENTS, risks[:, label]) for label in (0, 1)]
+    assert [measures["auc_label_0"], measures["auc_label_1"]] == pytest.approx(areas)
+    assert measures["auc"] == pytest.approx(np.mean(areas))
+    assert measures["predicted_over_observed_label_1"] == pytest.approx((RISKS.sum() / 3 / EVENTS.sum()).item())
+    assert "auc_label_2" not in measures
+    assert codes.count("miscalibrated") == 1
+
+
+def test_one_hot_classes_are_no_labels():
+    measures, _ = measure(BOTH.log(), torch.cat([1 - EVENTS, EVENTS], dim=1), nn.CrossEntropyLoss())
+    assert "auc_label_0" not in measures

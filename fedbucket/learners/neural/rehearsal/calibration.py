@@ -11,6 +11,7 @@ from torch.nn import functional
 
 from fedbucket.learners.neural.data.classes import IGNORED, align_classes
 from fedbucket.protocol.notices import Notice
+from fedbucket.wording import join_first_few
 
 _CALIBRATED_ODDS_RATIO = 1.25  # odds treat both outcomes alike; for a rare event, this is a ratio of counts
 _CLEAR_DIFFERENCE = 3  # standard deviations of a count
@@ -65,6 +66,14 @@ def is_clearly_off(predicted: float, observed: float, rows: int, comparisons: in
     return more - fewer > limit * math.sqrt(max(variance, 1))
 
 
+def warn_of_risks(findings: list[str]) -> list[Notice]:
+    """Return a warning if there are findings, such as "30 events where 10 occurred"."""
+    if not findings:
+        return []
+    remedy = "Recalibrate it with fedbucket.personalize() before you use its outputs as risks."
+    return [Notice("miscalibrated", f"The model predicts {join_first_few(findings)}.", remedy=remedy)]
+
+
 def warn_of_class_counts(batches: Sequence[ClassCounts]) -> list[Notice]:
     """Return a warning if the model misjudges the size of a class, or its own accuracy."""
     if len({len(batch.observed) for batch in batches}) != 1:  # as in multiple choice, where the classes vary
@@ -86,5 +95,5 @@ def warn_of_class_counts(batches: Sequence[ClassCounts]) -> list[Notice]:
         findings.append(f"It expects to be right on {confidence:,.0f} of {rows:,} rows, but is right on {correct:,}.")
     if not findings:
         return []
-    remedy = "Recalibrate it before you use its outputs as probabilities."
+    remedy = "Recalibrate it with fedbucket.personalize() before you use its outputs as probabilities."
     return [Notice("miscalibrated", "The model is miscalibrated.", " ".join(findings), remedy)]

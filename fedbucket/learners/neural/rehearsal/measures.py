@@ -1,7 +1,8 @@
 """The measures that suit a script's model, whose author need not name any.
 
 Every model gets its mean loss. A classifier also gets its accuracy. A model of a yes-or-no outcome gets its AUC, and
-its predicted number of events divided by the observed one. All are exact, so no privacy guarantee covers them.
+its predicted number of events divided by the observed one, and a model of several gets both for each label. A
+regression gets its r² and its mean absolute error. All are exact, so no privacy guarantee covers them.
 """
 
 import math
@@ -27,7 +28,10 @@ from fedbucket.learners.neural.rehearsal.calibration import (
     count_classes,
     is_clearly_off,
     warn_of_class_counts,
+    warn_of_risks,
 )
+from fedbucket.learners.neural.rehearsal.labels import Labels, measure_labels, read_labels, warn_of_label_counts
+from fedbucket.learners.neural.rehearsal.regression import ErrorSums, measure_errors, sum_errors
 from fedbucket.learners.neural.rehearsal.risks import find_risk_scale, rank_by_risk, select_risk_outputs
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import RATIO, Scores
@@ -51,6 +55,8 @@ class BatchTotals:
         ranks, events: each row's order of risk, and its outcome; None unless the outcome is yes or no.
         predicted: the sum of the risks; NaN if the outputs are on no known scale.
         classes: None unless the outputs are the logits of three or more classes.
+        errors: None unless the outputs are in the targets' units.
+        yes_or_no: None unless each row has several labels of 0 or 1.
     """
 
     loss: float
@@ -60,6 +66,8 @@ class BatchTotals:
     events: Tensor | None = None
     predicted: float = math.nan
     classes: ClassCounts | None = None
+    errors: ErrorSums | None = None
+    yes_or_no: Labels | None = None
 
 
 @restores_loss
@@ -88,6 +96,7 @@ def total_batches(
         if math.isnan(loss) and _lacks_terms(task, device_output, to_device(batch.targets, device)):
             loss = terms = 0
 
+        errors = sum_errors(task, to_device(output, device), to_device(batch.targets, device))
         risk_outputs = select_risk_outputs(output, batch.targets)
         if risk_outputs is None:
             has_labels = labels is not None and terms > 0
@@ -96,15 +105,15 @@ def total_batches(
                 labelled = int(classes.observed.sum())
                 loss *= labelled / terms
                 terms = labelled
-            totals.append(BatchTotals(loss, terms, labels, classes=classes))
+            yes_or_no = read_labels(task, output, batch.targets)
+            totals.append(BatchTotals(loss, terms, labels, classes=classes, errors=errors, yes_or_no=yes_or_no))
             continue
         if not totals:
             scale = find_risk_scale(task, output, batch.targets)
         risk_outputs = risk_outputs.double()
         predicted = float(scale.to_risk(risk_outputs).sum()) if scale else math.nan
-        totals.append(
-            BatchTotals(loss, terms, labels, rank_by_risk(risk_outputs), batch.targets.ravel() == 1, predicted)
-        )
+        events = batch.targets.ravel() == 1
+        totals.append(BatchTotals(loss, terms, labels, rank_by_risk(risk_outputs), events, predicted, errors=errors))
     return totals
 
 
@@ -149,7 +158,10 @@ def _count_labels(module: Module, batch: Batch, output: Any) -> Tensor | None:
 
 def compute_measures(totals: Sequence[BatchTotals]) -> Metrics:
     """Return the measures of some batches. One that is undefined or not finite is left out."""
-    measures = _measure_risks(totals)
+    measures = _measure_risks(totals) | measure_labels(_list_yes_or_no(totals))
+    errors = [batch.errors for batch in totals if batch.errors is not None]
+    if len(errors) == len(totals):
+        measures |= measure_errors(errors)
     labels = [batch.labels for batch in totals if batch.labels is not None]
     if len(labels) == len(totals):
         correct, counted = torch.stack(labels).sum(dim=0)
@@ -158,6 +170,11 @@ def compute_measures(totals: Sequence[BatchTotals]) -> Metrics:
     if terms:
         measures["loss"] = sum(batch.loss for batch in totals) / terms
     return {name: value for name, value in measures.items() if math.isfinite(value)}
+
+
+def _list_yes_or_no(totals: Sequence[BatchTotals]) -> list[Labels]:
+    batches = [batch.yes_or_no for batch in totals if batch.yes_or_no is not None]
+    return batches if len(batches) == len(totals) else []
 
 
 def _measure_risks(totals: Sequence[BatchTotals]) -> Metrics:
@@ -186,16 +203,18 @@ def score_measures(
     def measure_without(left_out: list[BatchTotals] | None) -> Metrics:
         return compute_measures([batch for totals in totals_by_group if totals is not left_out for batch in totals])
 
-    replicates = tuple(map(measure_without, totals_by_group)) if examples > 1 else ()
-    has_few_events = _count_rarer_outcome([batch for totals in totals_by_group for batch in totals]) < _MIN_EVENTS
-    for replicate in replicates:
-        if has_few_events:
-            replicate.pop("auc", None)
-        replicate.pop("loss", None)  # it gets no interval, because a test set can lack the few rows that dominate it
+    # A loss or an error gets no interval, because a test set can lack the few rows that dominate it.
+    with_intervals = {"accuracy", RATIO}
+    if _count_rarer_outcome([batch for totals in totals_by_group for batch in totals]) >= _MIN_EVENTS:
+        with_intervals.add("auc")
+    replicates = []
+    if examples > 1:
+        for replicate in map(measure_without, totals_by_group):
+            replicates.append({name: value for name, value in replicate.items() if name in with_intervals})
     metrics = measure_without(None)
     if task.has_batch_loss:  # a loss that compares rows would see only the few rows of one group
         metrics = compute_measures(total_batches(task, module, dataset, device, constant))
-    return Scores(rows=examples, metrics=metrics, partial=replicates)
+    return Scores(rows=examples, metrics=metrics, partial=tuple(replicates))
 
 
 def _count_rarer_outcome(totals: Sequence[BatchTotals]) -> int:
@@ -206,6 +225,8 @@ def _count_rarer_outcome(totals: Sequence[BatchTotals]) -> int:
 
 def warn_of_event_count(totals: Sequence[BatchTotals]) -> list[Notice]:
     """Return a warning if a model predicts clearly too many or too few events, or rows of a class."""
+    if yes_or_no := _list_yes_or_no(totals):
+        return warn_of_label_counts(yes_or_no)
     class_counts = [batch.classes for batch in totals if batch.classes is not None]
     labelled_batches = [batch for batch in totals if batch.terms]
     if len(class_counts) == len(labelled_batches):
@@ -217,5 +238,4 @@ def warn_of_event_count(totals: Sequence[BatchTotals]) -> list[Notice]:
         return []
     if not is_clearly_off(predicted, observed, rows):
         return []
-    sentence = f"The model predicts {predicted:,.0f} events where {observed:,} occurred."
-    return [Notice("miscalibrated", sentence, remedy="Recalibrate it before you use its outputs as risks.")]
+    return warn_of_risks([f"{predicted:,.0f} events where {observed:,} occurred"])

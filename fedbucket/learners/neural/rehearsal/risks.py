@@ -81,8 +81,8 @@ def rank_by_risk(outputs: Tensor) -> Tensor:
 
 def find_risk_scale(task: Task, output: Any, targets: Tensor) -> RiskScale | None:
     """Return the scale of a risk model's outputs; None if its loss estimates no probability, as a hinge loss."""
-    outputs_per_row = find_scores(output).numel() // len(targets)
-    for scale in _SCALES[outputs_per_row]:
+    outputs_per_target = find_scores(output).numel() // targets.numel()
+    for scale in _SCALES[outputs_per_target]:
         try:
             low, high = (_compare_slopes(task, scale, output, targets, risk) for risk in _TRIAL_RISKS)
         except (TaskError, RuntimeError):  # a loss may reject a value of another scale
@@ -98,7 +98,7 @@ def _compare_slopes(task: Task, scale: RiskScale, output: Any, targets: Tensor, 
     scores = find_scores(output)
     slopes = []
     for outcome in (0, 1):
-        risks = torch.full((len(targets),), risk, requires_grad=True)
+        risks = torch.full((targets.numel(),), risk, requires_grad=True)
         trial_scores = scale.to_output(risks).to(scores.dtype).reshape(scores.shape)
         loss = task.loss(with_scores(output, trial_scores), torch.full_like(targets, outcome))
         (gradient,) = torch.autograd.grad(loss, risks)
