@@ -43,11 +43,13 @@ class Personalized:
         tensors: the adapted weights, by name.
         strength: a description of the chosen degree of adaptation, such as `UNCHANGED`.
         rows: the number of training rows.
+        ran_out_of_time: whether a time limit ended the adaptation.
     """
 
     tensors: Mapping[str, NDArray[Any]]
     strength: str
     rows: int
+    ran_out_of_time: bool = False
 
 
 def split_folds(groups: Indices, count: int) -> list[tuple[Indices, Indices]]:

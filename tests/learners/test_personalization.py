@@ -106,8 +106,8 @@ def test_rescaling_keeps_a_class_that_the_client_lacks():
     rows = TensorDataset(X * torch.tensor([1.0, 0.0]), Y)
     weight = [[-0.2, 0.0], [0.2, 0.0], [0.0, 0.2]]
     _, module, result, _ = personalize(lambda: nn.Linear(2, 3), rows, weight, is_overdue=lambda: True)
-    # The model already classifies every row correctly, so the largest allowed factor, 64, has the lowest loss.
-    assert result.strength == "last layer × 64, and 0 steps of fine-tuning"
+    assert result.strength == "recalibrated, and 0 steps of fine-tuning"
+    assert result.ran_out_of_time
     assert module(torch.tensor([[0.0, 1.0]])).argmax() == 2
 
 

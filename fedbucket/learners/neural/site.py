@@ -240,20 +240,18 @@ class NeuralSite(Site[Module]):
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Module]:
         """Adapt the global model in `data` to this site's training rows. Return the result and its module."""
         module = self._task.model(seed=0)
-        # `personalize_module` keeps doubling the number of fine-tuning steps, so each doubling takes as long as all the
-        # training before it. A doubling that started after half the time would not finish in time.
-        half_time = self.access.clock() + seconds / 2
+        deadline = self.access.clock() + seconds
         train = limit_micro_batch(self.settings.train, self.access.client.micro_batch)
         batch_sizes = [size for size in (train.batch_size, train.micro_batch) if size]
         personalized = personalize_module(
-            self._task,
+            self._rival_task,
             module,
             data,
             self._training_rows(),
             persons=find_persons(self._task, self.source, self.settings.table),
             batch_size=min(batch_sizes, default=None),
             device=self._device,
-            is_overdue=lambda: self.access.clock() > half_time,
+            is_overdue=lambda: self.access.clock() > deadline,
         )
         return personalized, module
 

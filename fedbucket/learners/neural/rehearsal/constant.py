@@ -58,7 +58,7 @@ def fit_constant(
     if not all(tensor.is_floating_point() and tensor.shape[:1] == (count_rows(batch.targets),) for tensor in tensors):
         return None
     start = min(_list_starts(output, targets), key=lambda values: mean_loss(values).item())
-    values = _minimise(mean_loss, start)
+    values = minimise(mean_loss, start)
     return None if values is None else lambda _, batch_targets: _repeat(values, output, batch_targets)
 
 
@@ -75,7 +75,7 @@ def _fit_classes(
     normalise = partial(torch.softmax if are_probabilities else torch.log_softmax, dim=0)
     logits = shares.clamp(min=_MIN_SHARE).log()
     if mean_loss is not None:
-        best_logits = _minimise(lambda trial: mean_loss(normalise(trial)), logits)
+        best_logits = minimise(lambda trial: mean_loss(normalise(trial)), logits)
         if best_logits is not None:
             logits = best_logits
     values = normalise(logits)
@@ -121,7 +121,7 @@ def _compute_mean_loss(task: Task, output: Any, targets: Sequence[Any], values: 
 
 
 @torch.enable_grad()
-def _minimise(mean_loss: Callable[[Tensor], Tensor], start: Tensor) -> Tensor | None:
+def minimise(mean_loss: Callable[[Tensor], Tensor], start: Tensor) -> Tensor | None:
     """Return the values with the lowest loss; None if the loss has no minimum.
 
     This is Rprop (Riedmiller and Braun, 1993), which needs no scale and no smooth loss. Unlike PyTorch's, it steps back

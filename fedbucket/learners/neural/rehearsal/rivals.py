@@ -177,7 +177,7 @@ def train_rival(
     start = clock()
     setup = setup or RivalSetup()
     model = RivalModel(task, dataset, setup)
-    is_large = sum(weight.numel() for weight in model.module.parameters()) > _LARGE_MODEL
+    is_large = is_large_model(model.module)
     targets = read_targets(task, dataset)
     folds = choose_folds(targets, setup.persons, may_cross_validate=not is_large)
     validation = _Validation(model, folds, are_classes(targets))
@@ -199,6 +199,10 @@ def train_rival(
         model.load_state(model.initial_state)
     refresh_buffers(model.module)
     return model.module.eval(), not (is_complete and best.is_finished)
+
+
+def is_large_model(module: Module) -> bool:
+    return sum(weight.numel() for weight in module.parameters()) > _LARGE_MODEL
 
 
 def _search_rates(
