@@ -23,6 +23,11 @@ LARGE_INPUTS = (
     f"{_FINDING} Let the study scale them: model = nn.Sequential(fedbucket.Standardize(number_of_columns), model). If "
     "training has started, start a new study"
 )
+LARGE_INPUTS_BESIDE_CODES = (
+    f"{_FINDING} In forward(), pass only the numeric columns through fedbucket.Standardize(number_of_numeric_columns). "
+    "Category codes must reach their embeddings unchanged: give them as integers, in ((numbers, codes), targets), and "
+    "this check ignores them. If training has started, start a new study"
+)
 LARGE_ARRAYS = (
     f"{_FINDING} Centre and scale them by public constants, as in (age - 50) / 20, in the same way at every site, or "
     "use fedbucket.Standardize with round.train(). If training has started, start a new study"

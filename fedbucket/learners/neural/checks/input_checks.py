@@ -10,11 +10,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.nn import Module
+from torch.nn import Embedding, EmbeddingBag, Module
 from torch.utils.data import Subset, TensorDataset
 
 from fedbucket.client.privacy.bounded_step import INPUTS
 from fedbucket.learners.neural.data.collation import load_row
+from fedbucket.learners.neural.data.script_data import NestedTensorDataset
 from fedbucket.learners.neural.data.structures import call_model, list_tensors, ungroup_rows
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
@@ -25,7 +26,12 @@ from fedbucket.learners.neural.standardize import (
     find_standardize,
 )
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.tasks.input_scale import LARGE_INPUTS, has_large_inputs, spread_sample
+from fedbucket.learners.tasks.input_scale import (
+    LARGE_INPUTS,
+    LARGE_INPUTS_BESIDE_CODES,
+    has_large_inputs,
+    spread_sample,
+)
 from fedbucket.protocol.errors import FeatureCountError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 
@@ -40,16 +46,24 @@ def note_large_inputs(task: Task, dataset: Any) -> list[str]:
     """Return a note if the inputs of most sampled rows are large. No row can make this fail."""
     indices = range(len(dataset))[spread_sample(len(dataset))]
     by_position_and_shape = defaultdict(list)
+    has_integers = False
     for index in indices:
         with suppress(Exception):  # training counts such a row as 0
             inputs, _, _ = load_row(task, dataset, index)
             for position, tensor in enumerate(list_tensors(ungroup_rows(inputs))):
                 if tensor.is_floating_point():
                     by_position_and_shape[position, tensor.shape].append(_to_array(tensor))
+                else:
+                    has_integers = True
     usual_inputs = [np.stack(rows) for rows in by_position_and_shape.values() if len(rows) > len(indices) / 2]
-    if has_large_inputs(usual_inputs) and not standardizes(task):
-        return [LARGE_INPUTS]
-    return []
+    if not has_large_inputs(usual_inputs):
+        return []
+    with keep_generators():
+        module = task.model(seed=0)
+    if find_standardize(module) is not None:
+        return []
+    has_embeddings = any(isinstance(layer, Embedding | EmbeddingBag) for layer in module.modules())
+    return [LARGE_INPUTS_BESIDE_CODES if has_integers or has_embeddings else LARGE_INPUTS]
 
 
 def note_large_targets(task: Task, dataset: Any, settings: FederationSettings) -> list[str]:
@@ -101,7 +115,7 @@ def loads_without_own_code(task: Task, dataset: Any) -> bool:
     """Return whether rows can be read without the user's code, in which they could leave state behind."""
     while type(dataset) is Subset:
         dataset = dataset.dataset
-    return type(dataset) is TensorDataset and not task.has_own_collate
+    return type(dataset) in (TensorDataset, NestedTensorDataset) and not task.has_own_collate
 
 
 def _to_array(tensor: Tensor) -> NDArray[np.float32]:

@@ -60,6 +60,13 @@ def map_tensors(function: Callable[..., Any], first: Any, *others: Any) -> Any:
     return _map_parts(partial(map_tensors, function), first, *others)
 
 
+def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
+    """Return a nested value with `function` applied to everything that is not a container."""
+    if isinstance(value, Mapping | tuple | list):
+        return _map_parts(partial(map_leaves, function), value)
+    return function(value)
+
+
 def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
     """Return the batch `first` with each list that has one entry per row turned into a `RowList`.
 

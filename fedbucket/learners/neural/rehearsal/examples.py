@@ -8,9 +8,10 @@ from typing import Any
 import torch
 from torch.utils.data import ConcatDataset, Subset
 
+from fedbucket.learners.neural.data.script_data import to_dataset
 from fedbucket.learners.neural.private_score.own_scores import join_scores
 from fedbucket.learners.neural.private_score.site_scorer import SCORED_SPLIT
-from fedbucket.learners.neural.script_model import make_builder, to_dataset
+from fedbucket.learners.neural.script_model import make_builder
 from fedbucket.protocol.errors import RequestError
 from fedbucket.wording import join_first_few, make_id
 
@@ -76,23 +77,24 @@ def arrange_examples(data: Any, test: Any, sites: int | None) -> SiteExamples:
 
 def _require_same_column_order(data: Any, test: Any) -> None:
     """Raise RequestError if a column has different positions in two data frames, which are read by position."""
-    positions: dict[tuple[int, Any], int] = {}
+    positions: dict[tuple[Any, ...], int] = {}
     for argument, value in {"data": data, "test": test}.items():
         datasets = value.values() if isinstance(value, Mapping) else [value]
         for dataset in datasets:
-            for (part, name), position in _locate_columns(dataset).items():
-                if positions.setdefault((part, name), position) != position:
+            for (*part, name), position in _locate_columns(dataset).items():
+                if positions.setdefault((*part, name), position) != position:
                     problem = f"expected the columns in one order in all data frames, but {name!r} moves"
                     raise RequestError(argument, f"{problem}: select them with frame[columns]")
 
 
-def _locate_columns(dataset: Any) -> dict[tuple[int, Any], int]:
-    """Return each column's position, by its frame's index in a tuple (inputs, targets) and its name."""
-    positions = {}
-    if isinstance(dataset, tuple):
-        for part, frame in enumerate(dataset):
-            for position, name in enumerate(getattr(frame, "columns", ())):
-                positions[part, name] = position
+def _locate_columns(value: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], int]:
+    """Return each column's position, by its frame's place in a tuple (inputs, targets) and its name."""
+    if not isinstance(value, tuple | Mapping):
+        names = getattr(value, "columns", ()) if path else ()
+        return {(*path, name): position for position, name in enumerate(names)}
+    positions: dict[tuple[Any, ...], int] = {}
+    for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):
+        positions |= _locate_columns(part, (*path, key))
     return positions
 
 

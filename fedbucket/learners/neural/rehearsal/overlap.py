@@ -12,8 +12,8 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import Subset
 
+from fedbucket.learners.neural.data.script_data import to_dataset
 from fedbucket.learners.neural.data.structures import list_leaves
-from fedbucket.learners.neural.script_model import to_dataset
 from fedbucket.protocol.notices import Notice
 
 _RUNS = 8  # of consecutive examples, spread over the data set
