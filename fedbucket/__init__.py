@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from fedbucket.ui.notebook.estimators import (
         FederatedRegressor as FederatedRegressor,
     )
+    from fedbucket.ui.notebook.personalization import personalize
     from fedbucket.ui.notebook.rehearsal import simulate
     from fedbucket.ui.notebook.scorers import SiteScorer as SiteScorer
     from fedbucket.ui.notebook.script_study import new_from_model
@@ -74,6 +75,7 @@ __all__ = [
     "new",
     "new_from_model",
     "open",
+    "personalize",
     "run",
     "simulate",
 ]
@@ -87,6 +89,7 @@ _LAZY = {
     "SiteScorer": "fedbucket.ui.notebook.scorers:SiteScorer",
     "new": "fedbucket.ui.notebook.creation:new",
     "new_from_model": "fedbucket.ui.notebook.script_study:new_from_model",
+    "personalize": "fedbucket.ui.notebook.personalization:personalize",
     "simulate": "fedbucket.ui.notebook.rehearsal:simulate",
     "Account": "fedbucket.reports.content.measurements:Account",
     "FedbucketError": "fedbucket.protocol.errors:FedbucketError",

@@ -27,6 +27,7 @@ CONTENTS = {
         "simulate",
         "new_from_model",
         "Standardize",
+        "personalize",
         "connect",
         "Connection id settings rounds final_model best_model evaluate",
         "GlobalModel weights state_dict weights_like load_into save",

@@ -142,6 +142,15 @@ class Site(ABC, Generic[Model]):
         """Return the warnings for a local run's result that this site's checks and exact scores give."""
         return []
 
+    @property
+    def compares_personalized(self) -> bool:
+        """Whether a local run scores this site's personalised model, if its kind of model has one."""
+        return True
+
+    def list_held_out_notices(self, model: Model) -> list[Notice]:
+        """Return the warnings for a local run's result that concern only this site. They do not name it."""
+        return []
+
     def count_unusable_held_out(self) -> int:
         """Return how many held-out rows have an input that the evaluation cannot use."""
         return 0

@@ -16,12 +16,13 @@ from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibratio
 from fedbucket.learners.kind import Functions, ModelKind
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.scores import Scores, ScoresBySet
+from fedbucket.learners.results.site_fit import merge_site_notices, warn_of_better_local_model
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.learners.sums.scale import warn_of_samples
 from fedbucket.learners.tasks.pretrained import find_pretrained
 from fedbucket.learners.tasks.training_plan import select_trained
 from fedbucket.local.common_test_set import open_test_source, require_readable_test_set
-from fedbucket.local.comparison import Rival
+from fedbucket.local.comparison import NOTHING, Comparison, Rival
 from fedbucket.local.own_baselines import OwnScores, score_own_models, score_pooled_boosting
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound, TaskError, TooFewRows
@@ -185,7 +186,7 @@ class LocalSites:
 
         The result is empty if the model cannot be personalised.
         """
-        if not self.kind.can_personalize:
+        if not self.kind.can_personalize or not self._site(client).compares_personalized:
             return {}
         try:
             _, model = self._site(client).personalize(self._read_model(round_), seconds)
@@ -204,13 +205,18 @@ class LocalSites:
         by_site = {client: self._site(client).check_calibration(model) for client in self._roster}
         return warn_of_miscalibration(by_site, self.kind.calibration_remedy)
 
-    def run_notices(self, round_: int) -> list[Notice]:
+    def run_notices(self, round_: int, comparison: Comparison = NOTHING) -> list[Notice]:
         """Return the sites' warnings about a run whose final model is global model `round_`."""
         model = self._first_site.open_model(self._read_model(round_))
         notices = list(self._first_site.list_run_notices(model, self._test_source))
         for client in self._roster[1:]:
             notices += self._site(client).list_run_notices(model, test=None)
-        return list(without_repeats(notices))
+        by_site = {client: self._site(client).list_held_out_notices(model) for client in self._roster}
+        if self._federation.settings.is_external:  # the advice is for a script
+            for client, local in comparison.alone.items():
+                if client in local and client in comparison.federated:
+                    by_site[client] += warn_of_better_local_model(comparison.federated[client], local[client])
+        return merge_site_notices(without_repeats(notices), by_site)
 
     def sample_notices(self) -> list[Notice]:
         """Return a warning if the baselines and personalised models have seen only a sample of large tables."""

@@ -218,7 +218,7 @@ def _add_local_notices(
     if comparison.alone and federation.settings.uses_sums:  # `alone` holds the local-only models' scores
         notices += pool.call("sample_notices")  # warns if the baselines saw only a sample of a large table
     if federation.functions:
-        notices += pool.call("run_notices", summary.rounds)
+        notices += pool.call("run_notices", summary.rounds, comparison)
     elif comparison.alone and not federation.settings.uses_sums:
         is_tuned = federation.kind.needs_torch and local.baseline_train is None
         if not is_tuned:

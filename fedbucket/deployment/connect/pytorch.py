@@ -140,6 +140,15 @@ def load_module(module: Any, content: bytes) -> Any:
     return load_global_model(module, content)
 
 
+def personalize_own_copy(
+    model: Any, dataset: Any, batch_size: int | None, is_overdue: Callable[[], bool], **functions: Any
+) -> tuple[Any, list[Notice]]:
+    """Return the result of `fedbucket.personalize`, and its warnings."""
+    from fedbucket.learners.neural.script_model import personalize_copy
+
+    return personalize_copy(model, dataset, batch_size, is_overdue, **functions)
+
+
 def describe_module(model: Any, settings: FederationSettings) -> "InitialModel":
     """Return a study's initial global model, from a module or from a function that builds one."""
     from fedbucket.learners.neural.script_model import build_initial_model

@@ -1,6 +1,6 @@
 """Wrap the PyTorch objects of a user's own script as a `Task`, so that they are checked and trained like any task.
 
-This is the PyTorch side of `new_from_model()`, `round.train()` and `load_into()`.
+This is the PyTorch side of `new_from_model()`, `round.train()`, `load_into()` and `personalize()`.
 """
 
 import logging
@@ -10,18 +10,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from torch.nn import Module
-from torch.utils.data import TensorDataset
+from torch.utils.data import Subset
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.device import check_device
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
+from fedbucket.learners.neural.assessment.evaluation import mean_loss
+from fedbucket.learners.neural.assessment.personalization import OUT_OF_TIME, adapt_module
 from fedbucket.learners.neural.checks.input_checks import loads_without_own_code, note_large_inputs, note_large_targets
 from fedbucket.learners.neural.checks.preflight import check_task
+from fedbucket.learners.neural.data.script_data import to_dataset
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.keras_models import has_keras_layers
@@ -31,11 +33,12 @@ from fedbucket.learners.neural.module_copies import UnsharedBuilder, copy_module
 from fedbucket.learners.neural.private_score.own_scores import join_scores
 from fedbucket.learners.neural.private_score.site_scorer import SCORED_SPLIT
 from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_example
-from fedbucket.learners.neural.rehearsal.held_out import measure_held_out
+from fedbucket.learners.neural.rehearsal.held_out import measure_held_out, require_suitable_loss
 from fedbucket.learners.neural.rehearsal.joining import LocalOnly, evaluate_joining
 from fedbucket.learners.neural.standardize import Standardize
 from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.learners.neural.weights import find_ties, load_into
+from fedbucket.learners.results.scores import drop_label_metrics
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -44,6 +47,7 @@ from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
 
+_TRIAL_EXAMPLES = 32
 _FALLBACK_SD = 0.02  # the standard deviation, as in GPT-2, for a weight whose layer has no known initialisation
 
 
@@ -103,6 +107,38 @@ def load_global_model(model: Any, content: bytes) -> Module:
         module = model
     load_into(module, content)
     return module
+
+
+def personalize_copy(
+    model: Any, examples: Any, batch_size: int | None, is_overdue: Callable[[], bool], **functions: Any
+) -> tuple[Module, list[Notice]]:
+    """Return the result of `fedbucket.personalize`, and its warnings."""
+    if not isinstance(model, Module):
+        raise TaskError(
+            f"personalize(): expected a trained torch.nn.Module, got {type(model).__name__}: pass "
+            "client.final_model().load_into(model), or run.model()"
+        )
+    dataset = to_dataset(examples, "personalize()")
+    with torch.inference_mode(mode=False), training_in_script():
+        module = copy_module(model)
+        device = next((str(weight.device) for weight in module.parameters() if weight.requires_grad), None)
+        if device is None:
+            raise TaskError("personalize(): all weights are frozen: call requires_grad_() on the layers to adapt")
+        task = _build_task({"model": lambda: module, "data": lambda *_: dataset, **functions}, "personalize()")
+        require_suitable_loss(task, module, dataset, device)
+        task = _with_batch_loss_if_possible(task, module, dataset, device)
+        adaptation = adapt_module(task, module, dataset, batch_size=batch_size, device=device, is_overdue=is_overdue)
+    return module, [OUT_OF_TIME] if adaptation.ran_out_of_time else []
+
+
+def _with_batch_loss_if_possible(task: Task, module: Module, dataset: Any, device: str) -> Task:
+    """Give the loss whole batches, because it may compare rows. A private study's loss may accept only one example."""
+    batch_task = with_loss_per_example(replace(task, has_batch_loss=True), dataset)
+    try:
+        mean_loss(batch_task, module, Subset(dataset, range(len(dataset))[:_TRIAL_EXAMPLES]), device)
+    except TaskError:
+        return with_loss_per_example(task, dataset)
+    return batch_task
 
 
 def _has_all_weight_names(module: Module, content: bytes) -> bool:
@@ -166,7 +202,8 @@ class ScriptModel:
     ) -> tuple[Metrics, list[Notice]]:
         """Return the measures of the global model in `content`, and any warnings; raises TaskError."""
         task = self._make_task("held_out", loss=loss, collate=collate)
-        return measure_held_out(task, content, to_dataset(held_out, "held_out"), device)
+        measures, notices = measure_held_out(task, content, to_dataset(held_out, "held_out"), device)
+        return drop_label_metrics(measures), notices
 
     def evaluate(
         self, content: bytes, held_out: Any, client: ClientSettings, local_only: LocalOnly | None, **functions: Any
@@ -225,53 +262,6 @@ def _build_task(functions: dict[str, Any], name: str) -> Task:
 
 def _build_task_without_data(model: Any, name: str) -> Task:
     return _build_task({"model": make_builder(model), "data": lambda *_: None}, name)
-
-
-def to_dataset(dataset: Any, call: str, *, may_be_empty: bool = False) -> Any:
-    """Return a script's Dataset, or a Dataset of its tuple (inputs, targets); raises TaskError, which names `call`."""
-    if hasattr(dataset, "to_numpy"):  # a data frame or a series
-        raise TaskError(
-            f"{call}: expected a tuple (inputs, targets), such as (frame[columns], frame[target]), got one "
-            f"{type(dataset).__name__}. Nothing was charged or sent"
-        )
-    is_array_tuple = isinstance(dataset, tuple) and dataset and all(map(_has_axes, dataset))
-    if is_array_tuple:
-        if len({len(part) for part in dataset}) > 1:
-            raise TaskError(f"{call}: expected inputs and targets of one length. Nothing was charged or sent")
-        dataset = TensorDataset(*(_to_tensor(part, call) for part in dataset))
-    if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
-        raise TaskError(
-            f"{call}: expected a Dataset with a length, got {type(dataset).__name__}. fedbucket makes the "
-            "batches: for a DataLoader, pass its `dataset`. Nothing was charged or sent"
-        )
-    if not len(dataset) and not may_be_empty:
-        raise TaskError(f"{call}: the data set has no examples. Nothing was charged or sent")
-    return dataset
-
-
-def _has_axes(value: Any) -> bool:
-    return bool(getattr(value, "shape", ()))
-
-
-def _to_tensor(part: Any, call: str) -> torch.Tensor:
-    """Convert an array, a data frame or a series to a tensor.
-
-    An array keeps its dtype. A series of integers or Booleans becomes int64. Any other series, and every data frame,
-    gets PyTorch's default floating-point dtype.
-    """
-    try:
-        if not hasattr(part, "to_numpy"):
-            return torch.as_tensor(part)
-        values = part.to_numpy()
-        if values.dtype == object and hasattr(part, "isna"):  # pandas' nullable types mark a gap with NA
-            values = np.where(part.isna(), np.nan, values)
-        if values.ndim == 1 and values.dtype.kind in "biu":  # Boolean, signed integer or unsigned integer
-            return torch.from_numpy(values.astype(np.int64))
-        return torch.from_numpy(values.astype(np.float64, order="C")).to(torch.get_default_dtype())
-    except (TypeError, ValueError) as error:
-        raise TaskError(
-            f"{call}: expected inputs and targets of numbers ({error}). Nothing was charged or sent"
-        ) from error
 
 
 def make_builder(model: Any, *, reinitialise: bool = False, must_copy: bool = False) -> Callable[[], Any]:

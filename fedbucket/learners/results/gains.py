@@ -14,8 +14,8 @@ from fedbucket.learners.results.scores import Gain
 from fedbucket.wording import capitalize_first, count, format_gain, join_first_few
 
 PERSONALIZED_NOTE = (
-    "Personalised: the federated model adapted to the site's training rows by `fedbucket client personalize`. "
-    "It is not covered by differential privacy."
+    "Personalised: the federated model adapted to the site's training rows by `fedbucket client personalize` or, in a "
+    "script, `fedbucket.personalize()`. It is not covered by differential privacy."
 )
 
 

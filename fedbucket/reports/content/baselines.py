@@ -60,6 +60,7 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
     if run.rounds and not run.trained:
         return StudyResult("")  # no title and no content
     parsed = parse_run_summary(summary)
+    is_rehearsal = bool(summary.get("rehearsal"))
     metrics = list_site_metrics(run)
     site_tables = [tabulate_sites(run, name) for name in metrics]
 
@@ -70,7 +71,7 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
         leading = metrics[0]
         exhibits, details = _arrange_for_own_rows(run, leading, site_tables[0])
         context = [*_describe_ties(run, leading), *_describe_significant_gains(run, leading)]
-        if run.results:
+        if run.results and not is_rehearsal:  # a rehearsal's test set is only the sites' own rows again
             context.append(f"{answer} {_COMMON_TEST_SET}")  # the result on the test set comes second
         answer = _answer_for_own_rows(run, leading)
     else:
@@ -78,7 +79,9 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
         details = []
         context = list(_describe_wins_and_losses(run))
 
-    if metrics:
+    if metrics and is_rehearsal:
+        context += _compare_personalized(run, metrics[0])
+    elif metrics:
         context += _describe_personalized_losers(run, metrics[0])
     if has_boosting(run):
         details.append(tabulate_baselines(run))
@@ -199,6 +202,20 @@ def _describe_significant_gains(run: RunFacts, name: str) -> Iterator[str]:
             f"The model was significantly better at {won or 'none'} of the sites, "
             f"and significantly worse at {lost or 'none'}."
         )
+
+
+def _compare_personalized(run: RunFacts, name: str) -> Iterator[str]:
+    """Yield a sentence that compares the personalised with the local-only models, at the sites that have both."""
+    clients = tuple(client for client in run.by_client if name in client.personalized_gains)
+    if not clients:
+        return
+    wins = sum(client.personalized_gains[name].gain > 0 for client in clients)
+    means = average_sites(replace(run, by_client=clients), name)
+    yield (
+        f"With fedbucket.personalize(), {wins} of {len(clients)} sites did better than alone: the mean {label(name)} "
+        f"was {metric(name, means['personalized'])}, against {_describe_local_baseline(name, means)}. "
+        "Personalised models have no differential privacy."
+    )
 
 
 def _describe_personalized_losers(run: RunFacts, name: str) -> Iterator[str]:

@@ -62,7 +62,8 @@ def simulate(
         model: a module, which stays unchanged, or a function that builds one.
         data: a dict with each site's data set, in any form that `Round.train` takes; or one data set, with `sites`.
         loss: loss(output, target); None for cross entropy.
-        test: the examples on which the models are compared: one data set, or a dict with each site's own.
+        test: the examples on which the models are compared: one data set, or a dict with each site's own. A dict
+            also scores the model that each site would get from `personalize`.
         epsilon: ε per example, at δ = 1e-5. None trains without noise and clipping.
         sites: the number of sites among which to divide one data set at random.
         rounds, learning_rate, clip_norm, sampling_probability, self_tuning: as in `new_from_model`.
@@ -72,7 +73,7 @@ def simulate(
         private_score: also score the final model privately on `test`, as the real study would. One common test set is
             divided among the sites, up to their numbers of training examples.
         scores: your own private scores, as in `Round.train`.
-        baselines: False skips the local-only and pooled models.
+        baselines: False skips the local-only, personalised and pooled models.
         quiet: print only warnings.
         out: a folder that keeps the run and its report, and replaces an earlier rehearsal there.
 

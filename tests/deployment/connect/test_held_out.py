@@ -48,6 +48,10 @@ def test_a_site_compares_the_final_model_with_its_own(tmp_path, caplog):
     assert "spread_of_local_only" in measures
     assert "spread_gain" not in measures
     assert measures["auc_gain_high"] < 0
+    assert measures["auc_of_personalized"] > 0.95
+    personalized_gain = measures["brier_of_local_only"] - measures["brier_of_personalized"]
+    assert measures["brier_personalized_gain"] == pytest.approx(personalized_gain)
+    assert caplog.text.count("fedbucket.personalize") == 1
     assert "local-only model is significantly better" in caplog.text
     assert [info.key for info in federation.bucket.list("loop/")] == objects
 

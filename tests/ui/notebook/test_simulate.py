@@ -55,6 +55,7 @@ def test_a_risk_is_compared_with_each_site_and_with_pooling(capsys):
     }
     assert run.summary["metrics"]["federated"] == pytest.approx(expected, rel=1e-5)
     assert run.summary["metrics"]["pooled"]["auc"] > 0.8
+    assert "personalized" not in run.summary  # the sites have no test sets of their own
     has_interval = {name: gain["low"] is not None for name, gain in run.summary["gains"]["constant"].items()}
     assert has_interval == {"auc": True, "loss": False, "spread": False}
     assert [account.epsilon_spent for account in run.ledger] == pytest.approx([4, 4, 4], abs=0.01)
@@ -228,10 +229,9 @@ def test_errors_that_cancel_between_sites_are_reported(capsys):
     sites = {site: (TEST[0], (torch.arange(300)[:, None] < 300 * rate).float()) for site, rate in rates.items()}
     run = simulate(data=sites, test=sites, rounds=30, baselines=True, quiet=False)
     assert run.summary["metrics"]["federated"]["predicted_over_observed"] == pytest.approx(1, abs=0.2)
-    north, west = [notice.sentence for notice in run.result.notices if "events where" in notice.sentence]
-    assert "north" in north
-    assert "30 occurred" in north
-    assert "west" in west
+    (warning,) = [notice for notice in run.result.notices if "events where" in str(notice)]
+    assert "miscalibrated at north and west" in warning.sentence
+    assert "30 occurred" in warning.detail
     assert "significantly" in capsys.readouterr().err
 
 
@@ -246,3 +246,14 @@ def test_a_saved_model_loads_with_its_module_alone():
 def test_a_site_without_an_auc_is_named(capsys):
     simulate(test={"north": TEST, "south": TEST, "west": (TEST[0][:5], torch.zeros(5, 1))}, baselines=True, quiet=False)
     assert "undefined on the test rows of west" in capsys.readouterr().err
+
+
+@pytest.mark.lengthy
+def test_each_label_gets_a_line(capsys):
+    inputs, events = TEST
+    rows = (inputs, torch.cat([events, inputs[:, 1:] > 0], dim=1))
+    run = simulate(nn.Linear(2, 2), rows, test=rows, sites=2, quiet=False, epsilon=None, local_epochs=1)
+    expected = roc_auc_score(events, run.model()(inputs)[:, 0].detach())
+    printed = " ".join(capsys.readouterr().err.split())
+    assert f"label 0 {expected:.3f}" in printed
+    assert "No gain is given" not in printed

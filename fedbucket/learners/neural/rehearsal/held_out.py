@@ -38,11 +38,11 @@ def measure_held_out(task: Task, model: bytes, held_out: Dataset[Any], device: s
         task = with_loss_per_example(task, held_out)
         module = task.model(seed=0)  # a new module, which cannot carry these examples into training
         load_into(module, model)
-        _require_suitable_loss(task, module, held_out, device)
+        require_suitable_loss(task, module, held_out, device)
     return measure_module(task, module, held_out, device)
 
 
-def _require_suitable_loss(task: Task, module: Module, held_out: Dataset[Any], device: str) -> None:
+def require_suitable_loss(task: Task, module: Module, held_out: Dataset[Any], device: str) -> None:
     """Raise TaskError if the default loss would give a meaningless number. Only shapes and dtypes decide."""
     if task.has_own_loss:
         return

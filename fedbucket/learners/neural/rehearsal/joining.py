@@ -1,12 +1,14 @@
-"""Measure a script's final model at one site, and compare it with the model that the site could train alone."""
+"""Measure a script's final model at one site, and compare it with the site's personalised and local-only models."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.assessment.baseline import baseline_training_settings
+from fedbucket.learners.neural.assessment.personalization import OUT_OF_TIME, adapt_module, warn_of_no_personalization
 from fedbucket.learners.neural.rehearsal.all_scores import score_best_constant, score_module
 from fedbucket.learners.neural.rehearsal.example_loss import with_loss_per_example
 from fedbucket.learners.neural.rehearsal.held_out import measure_held_out
@@ -15,14 +17,15 @@ from fedbucket.learners.neural.rehearsal.rivals import train_rival
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.results.baseline_checks import describe_failure, warn_of_failure, warn_of_time_limit
-from fedbucket.learners.results.scores import Gain, Scores, gains, has_known_direction
+from fedbucket.learners.results.scores import Scores, gains, has_known_direction
+from fedbucket.learners.results.site_fit import merge_own_notices, warn_of_better_local_model
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
-from fedbucket.wording import label, metric
 
 _LOCAL_MODEL = "your local-only model"
+_MORE_TIME = "Allow more with `seconds=`."
 
 
 @dataclass(frozen=True)
@@ -43,7 +46,7 @@ def evaluate_joining(
     device = client.device
     measures, notices = measure_held_out(task, model, held_out, device)
     if local_only is None and not task.has_own_metrics:
-        return measures, notices
+        return measures, merge_own_notices(notices)
     task = with_loss_per_example(task, held_out)
     module = task.model(seed=0)
     load_into(module, model)
@@ -52,41 +55,65 @@ def evaluate_joining(
         federated.metrics.pop("loss", None)
     measures |= federated.metrics
     if local_only is None:
-        return measures, notices
+        return measures, merge_own_notices(notices)
 
     constant = score_best_constant(task, module, held_out, device)
+    deadline = local_only.clock() + local_only.seconds
+    personalized, remarks = _score_personalized(task, module, held_out, device, local_only)
+    notices += remarks
     del module  # it may have a large base
+    if personalized is not None:
+        measures |= _name_scores(personalized, "personalized", federated)
+
     setup = RivalSetup(baseline_training_settings(local_only.settings, [client.id]), device, local_only.initial)
+    seconds_left = deadline - local_only.clock()
     try:
-        rival, ran_out_of_time = train_rival(task, local_only.examples, local_only.seconds, local_only.clock, setup)
+        rival, ran_out_of_time = train_rival(task, local_only.examples, seconds_left, local_only.clock, setup)
         local = score_module(task, rival, held_out, device)
+        failure = describe_failure(local, federated, constant)
     except TaskError as error:
-        return measures, [*notices, warn_of_failure(_LOCAL_MODEL, str(error))]
-    failure = describe_failure(local, federated, constant)
+        failure = str(error)
     if failure is not None:
-        return measures, [*notices, warn_of_failure(_LOCAL_MODEL, failure)]
+        return measures, merge_own_notices([*notices, warn_of_failure(_LOCAL_MODEL, failure)])
     if ran_out_of_time:
-        notices.append(warn_of_time_limit(_LOCAL_MODEL, remedy="Allow more with `seconds=`."))
-    return measures | _compare(federated, local), notices + _warn_of_losses(federated, local)
+        notices.append(warn_of_time_limit(_LOCAL_MODEL, remedy=_MORE_TIME))
+    measures |= _name_scores(local, "local_only", federated)
+    measures |= _name_gains(federated, local, "gain")
+    if personalized is not None:
+        measures |= _name_gains(personalized, local, "personalized_gain")
+    return measures, merge_own_notices(warn_of_better_local_model(federated, local) + notices)
 
 
-def _find_known_gains(federated: Scores, local: Scores) -> dict[str, Gain]:
-    return {name: gain for name, gain in gains(federated, local).items() if has_known_direction(name)}
+def _score_personalized(
+    task: Task, module: Module, held_out: Dataset[Any], device: str, plan: LocalOnly
+) -> tuple[Scores | None, list[Notice]]:
+    """Personalise `module` in place, in at most half of the time."""
+    deadline = plan.clock() + plan.seconds / 2
+    try:
+        adaptation = adapt_module(
+            task,
+            module,
+            plan.examples,
+            batch_size=plan.settings.train.batch_size,
+            device=device,
+            is_overdue=lambda: plan.clock() > deadline,
+        )
+        scores = score_module(task, module, held_out, device)
+    except TaskError as error:
+        return None, [warn_of_no_personalization(error)]
+    return scores, [replace(OUT_OF_TIME, remedy=_MORE_TIME)] if adaptation.ran_out_of_time else []
 
 
-def _compare(federated: Scores, local: Scores) -> Metrics:
-    figures = {f"{name}_of_local_only": value for name, value in local.metrics.items() if name in federated.metrics}
-    for name, gain in _find_known_gains(federated, local).items():
-        figures[f"{name}_gain"] = gain.gain
+def _name_scores(scores: Scores, model: str, federated: Scores) -> Metrics:
+    return {f"{name}_of_{model}": value for name, value in scores.metrics.items() if name in federated.metrics}
+
+
+def _name_gains(scores: Scores, local: Scores, suffix: str) -> Metrics:
+    figures = {}
+    for name, gain in gains(scores, local).items():
+        if not has_known_direction(name):
+            continue
+        figures[f"{name}_{suffix}"] = gain.gain
         if gain.low is not None and gain.high is not None:
-            figures |= {f"{name}_gain_low": gain.low, f"{name}_gain_high": gain.high}
+            figures |= {f"{name}_{suffix}_low": gain.low, f"{name}_{suffix}_high": gain.high}
     return figures
-
-
-def _warn_of_losses(federated: Scores, local: Scores) -> list[Notice]:
-    for name, gain in _find_known_gains(federated, local).items():
-        if gain.high is not None and gain.high < 0:
-            values = f"{metric(name, local.metrics[name])}, against {metric(name, federated.metrics[name])}"
-            sentence = f"Your local-only model is significantly better: its {label(name)} is {values}."
-            return [Notice("worsened", sentence, remedy="Train the final model further on your own examples.")]
-    return []

@@ -13,6 +13,7 @@ from torch.utils.data import Dataset
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.learners.kind import Functions
 from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.neural.assessment.personalization import OUT_OF_TIME, warn_of_no_personalization
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.kind import NeuralKind
 from fedbucket.learners.neural.rehearsal.all_scores import score_best_constant, score_module
@@ -25,7 +26,8 @@ from fedbucket.learners.neural.rehearsal.measures import (
 )
 from fedbucket.learners.neural.site import NeuralSite
 from fedbucket.learners.neural.task import Task, task_of
-from fedbucket.learners.results.scores import ConstantScores, Scores
+from fedbucket.learners.personalization import Personalized
+from fedbucket.learners.results.scores import ConstantScores, Scores, drop_label_metrics
 from fedbucket.learners.site import SiteAccess
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
@@ -40,7 +42,6 @@ _MIN_RIVAL_SECONDS = 60
 class RehearsalKind(NeuralKind):
     """Trains a study with `trainer = "external"` from a task's functions, as `round.train` would at each site."""
 
-    can_personalize = False
     init_file = INITIAL_WEIGHTS
 
     def __init__(self, settings: FederationSettings, task: Functions) -> None:
@@ -83,6 +84,7 @@ class RehearsalSite(NeuralSite):
         super().__init__(kind, access, is_rehearsal=True)
         self._batch_task = kind.batch_task
         self._notices: list[Notice] = []
+        self._personalization_notices: list[Notice] = []
 
     def check(self) -> PreflightResult:
         result = super().check()
@@ -93,11 +95,27 @@ class RehearsalSite(NeuralSite):
         notices = list(self._notices)
         if test is not None:
             notices += warn_of_event_count(total_batches(self._batch_task, model, self._test_set(test)))
-        own_rows = self._evaluation_rows(test=None)
-        if own_rows is not None:  # opposite errors at the sites can cancel in the common test set
-            _, own_notices = measure_module(self._batch_task, model, own_rows, "cpu")
-            notices += [replace(notice, sentence=f"At {self.id}: {notice.sentence}") for notice in own_notices]
         return notices
+
+    def list_held_out_notices(self, model: Module) -> list[Notice]:
+        own_rows = self._evaluation_rows(test=None)
+        if own_rows is None:
+            return []
+        _, notices = measure_module(self._batch_task, model, own_rows, "cpu")
+        return notices + self._personalization_notices
+
+    @property
+    def compares_personalized(self) -> bool:
+        return self._evaluation_rows(test=None) is not None  # a common test set is not the site's own population
+
+    def personalize(self, data: bytes, seconds: float = math.inf) -> tuple[Personalized, Module]:
+        try:
+            personalized, module = super().personalize(data, max(seconds, _MIN_RIVAL_SECONDS))
+        except TaskError as error:
+            self._personalization_notices = [warn_of_no_personalization(error)]
+            raise
+        self._personalization_notices = [OUT_OF_TIME] if personalized.ran_out_of_time else []
+        return personalized, module
 
     def check_test_set(self, test: str) -> None:
         totals = total_batches(self._batch_task, self._kind.open_module(), self._test_set(test))
@@ -106,6 +124,7 @@ class RehearsalSite(NeuralSite):
 
     def measure(self, model: Module, test: str) -> Metrics:
         measures = compute_measures(total_batches(self._batch_task, model, self._test_set(test)))
+        measures = drop_label_metrics(measures)
         measures.setdefault("loss", math.nan)  # marks a model that has diverged
         if self._task.has_own_metrics:
             measures |= super().measure(model, test)
