@@ -97,6 +97,8 @@ def warn_of_label_counts(batches: Sequence[Labels]) -> list[Notice]:
     for number, (_, risks, outcomes) in enumerate(labels):
         predicted = float(risks.sum())
         observed = int(outcomes.sum())
+        if observed == len(outcomes):  # −1 may then stand for no
+            continue
         if math.isfinite(predicted) and is_clearly_off(predicted, observed, len(outcomes), len(labels)):
             findings.append(f"{predicted:,.0f} events of label {number} where {observed:,} occurred")
     return warn_of_risks(findings)
