@@ -126,7 +126,9 @@ def _card_defaults(is_raw: bool = False) -> Job:
 
 
 def _churn(is_raw: bool = False) -> Job:
-    return _make_risk_job(read_table("modeldata", "mlc_churn").drop(columns="state"), "churn", "yes", is_raw, examples=3000)
+    return _make_risk_job(
+        read_table("modeldata", "mlc_churn").drop(columns="state"), "churn", "yes", is_raw, examples=3000
+    )
 
 
 def _hospital_stays(is_raw: bool = False) -> Job:

@@ -1,0 +1,98 @@
+"""What a site gains from joining and personalising, if the sites differ. Prints JSON.
+
+    python -m benchmarks.differing_sites --job computers --runs 1
+
+Each run is a default `fedbucket.simulate`. Scores are unweighted means over the sites, each on its own test set.
+"from_initial" personalises the study's initial weights, which shows what the method achieves without joining.
+"time_ratio" is the CPU time of personalising over that of tuning the local-only models.
+"""
+
+import time
+import warnings
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+from unittest.mock import patch
+
+import click
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import fedbucket
+from benchmarks.printing import publish
+from benchmarks.training.differing_jobs import JOBS, DifferingJob
+from fedbucket.learners.neural.rehearsal.measures import compute_measures, total_batches
+from fedbucket.learners.neural.rehearsal.site import RehearsalSite
+from fedbucket.learners.neural.task import task_of
+
+_SIMULATED = ("alone", "federated", "personalized")
+
+
+@contextmanager
+def _time_calls(method: str) -> Iterator[list[float]]:
+    """Record the CPU seconds of each call of a simulated site's method."""
+    original = getattr(RehearsalSite, method)
+    seconds: list[float] = []
+
+    def timed(*arguments: Any) -> Any:
+        start = time.process_time()
+        result = original(*arguments)
+        seconds.append(time.process_time() - start)
+        return result
+
+    with patch.object(RehearsalSite, method, timed):
+        yield seconds
+
+
+def _score_from_initial(job: DifferingJob, initial: nn.Module, site: str) -> float:
+    model = fedbucket.personalize(initial, job.train[site], job.loss)
+    task = task_of({"model": lambda: model, "data": lambda *_: None, "loss": job.loss}, version="")
+    return compute_measures(total_batches(task, model, TensorDataset(*job.test[site])))[job.metric]
+
+
+def run_once(job: DifferingJob, seed: int) -> dict[str, float]:
+    """Return the mean score of each model, the smallest gain of a site's personalised model, and the CPU seconds."""
+    initial = job.build(seed)
+    with (
+        _time_calls("fit_rival") as rival_seconds,
+        _time_calls("personalize") as personalizing_seconds,
+        warnings.catch_warnings(action="ignore", category=fedbucket.StudyWarning),
+    ):
+        run = fedbucket.simulate(initial, job.train, job.loss, test=job.test, quiet=True)
+    _, *alone_seconds = rival_seconds  # the pooled model is trained first
+
+    scores = defaultdict(list)
+    gains = []
+    for site, entry in run.summary["by_client"].items():
+        for model in _SIMULATED:
+            scores[model].append(entry["metrics"][model][job.metric])
+        scores["from_initial"].append(_score_from_initial(job, initial, site))
+        gains.append(entry["personalized_gains"][job.metric]["gain"])
+    return {model: fmean(values) for model, values in scores.items()} | {
+        "worst_gain": min(gains),
+        "alone_seconds": sum(alone_seconds),
+        "personalizing_seconds": sum(personalizing_seconds),
+    }
+
+
+def measure(job: DifferingJob, runs: int) -> dict[str, Any]:
+    """Return a job's mean figures, and those of each run."""
+    results = [run_once(job, seed) for seed in range(runs)]
+    means = {name: fmean(result[name] for result in results) for name in results[0]}
+    time_ratio = means["personalizing_seconds"] / means["alone_seconds"]
+    return {"metric": job.metric, **means, "time_ratio": time_ratio, "runs": results}
+
+
+@click.command(help=__doc__)
+@click.option("--job", "jobs", type=click.Choice(list(JOBS)), multiple=True, help="Repeatable.  [default: all]")
+@click.option("--runs", type=click.IntRange(min=1), default=3, show_default=True)
+@click.option("--out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
+def main(jobs: tuple[str, ...], runs: int, out: Path | None) -> None:
+    publish({name: measure(JOBS[name](), runs) for name in jobs or JOBS}, out)
+
+
+if __name__ == "__main__":
+    main()
