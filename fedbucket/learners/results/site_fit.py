@@ -13,7 +13,7 @@ PERSONALIZE = "A site can adapt the final model to its own examples with fedbuck
 _NOTABLE_LOSS = 0.05  # relative; a loss has no interval to judge by
 _MIN_ROWS = 30
 _FINDINGS: Mapping[Code, str] = {
-    "no-better-than-constant": "no better than a constant",
+    "no-better-than-constant": "no better than a constant, by its loss,",
     "miscalibrated": "miscalibrated",
     "worsened": "worse than the local-only model",
 }
