@@ -39,6 +39,16 @@ def test_folds_divide_the_events_evenly():
     assert [events[fold.validation].sum() for fold in folds] == [3, 3, 3]
 
 
+@pytest.mark.lengthy
+@pytest.mark.parametrize("row", range(4))
+def test_an_invalid_label_gives_no_half_trained_model(row):
+    inputs = torch.randn(1200, 3)
+    labels = inputs.argmax(dim=1)
+    labels[row] = -1
+    with pytest.raises(TaskError, match="out of bounds"):
+        train(lambda: nn.Linear(3, 3), functional.cross_entropy, inputs, labels)
+
+
 def test_a_person_stays_on_one_side():
     persons = np.arange(200) // 4
     (fold,) = choose_folds(torch.rand(200, 1), persons)

@@ -193,6 +193,9 @@ def train_rival(
     best.extend(start + _TIME_BEFORE_SETTLING * seconds)
     if math.isinf(best.loss):
         raise best.error or TaskError("its loss is not finite at any learning rate: look for NaN in the examples")
+    if best.error is not None:  # unless the rate was to blame, a faulty example has cut the training short
+        model.load_state(model.initial_state)
+        model.measure_losses(torch.arange(len(targets)))  # raises that example's error
     if best.loss < validation.initial_loss:
         _fit_all_examples(model, len(targets), best, validation, start + seconds, clock)
     else:  # as for pretrained weights that a few examples only spoil
