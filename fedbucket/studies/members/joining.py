@@ -446,7 +446,8 @@ def _require_no_earlier_ledger(draft: Draft, state: Store, indexed: list[Indexed
         )
     else:
         return
-    raise second_budget_error(problem)
+    recovery = "If the ledger is lost for good, keep your id, add --new-ledger, and run `fedbucket privacy restore`"
+    raise second_budget_error(problem, f"{recovery}. Nothing was changed")
 
 
 def second_budget_error(problem: str, outcome: str = "Nothing was changed") -> LedgerError:

@@ -73,7 +73,10 @@ def test_copy_keeps_the_original_ledger_and_warns(parties, tmp_path, caplog):
 def test_new_ledger_for_a_member_needs_the_flag(parties, tmp_path, command, lost):
     shutil.rmtree(tmp_path / "hill" / lost)
     before = parties.files()
-    assert "second budget" in parties.run("hill", command, status=1)
+    refusal = parties.run("hill", command, status=1)
+    assert "second budget" in refusal
+    if command.startswith("join"):
+        assert "privacy restore" in refusal
     assert parties.files() == before
     parties.run("hill", f"{command} --new-ledger")
     assert count_charges(tmp_path / "hill") == 0
