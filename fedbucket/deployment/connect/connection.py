@@ -219,12 +219,15 @@ class Connection:
 
         Args:
             metrics: metrics(output, target), which returns further measures by name, as in `simulate`.
-            training: the site's training examples, on which a local-only model is tuned for at most `seconds`.
+            training: the site's training examples, on which a personalised and a local-only model are tuned.
+            seconds: the time limit for both models together.
 
         Returns:
             "loss" and, if one exists, "loss_of_constant". A classifier also has "accuracy". A model of a yes-or-no
-            outcome has "auc" and "predicted_over_observed". A measure that is undefined on these examples is left out.
+            outcome has "auc" and "predicted_over_observed", and one of several has "auc_label_0" and so on. A
+            regression has "r2" and "mae". A measure that is undefined on these examples is left out.
             `training` adds "NAME_of_local_only" and "NAME_gain", which is positive if the final model is better.
+            It also adds "NAME_of_personalized" and "NAME_personalized_gain", for the result of `personalize`.
             A measure of your own has a gain only if its name shows which way is better, as "dice" and "size_error" do.
             "NAME_gain_low" and "NAME_gain_high" are the 95 % interval of a gain in accuracy or AUC.
 
