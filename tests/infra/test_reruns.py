@@ -132,7 +132,9 @@ def switch_folder(root, copy):
 
 
 @pytest.mark.parametrize(
-    ("placement", "alert"), [(GCP, "a@b.example"), (AZURE, "c@d.example")], ids=["same", "changed"]
+    ("placement", "alert"),
+    [(GCP, "a@b.example"), pytest.param(AZURE, "c@d.example", marks=pytest.mark.slow)],
+    ids=["same", "changed"],
 )
 @pytest.mark.usefixtures("fast_terraform")
 def test_invite_survives_each_failure(parties, placement, alert):
@@ -142,7 +144,9 @@ def test_invite_survives_each_failure(parties, placement, alert):
         assert parties.invitation.exists()
 
 
-@pytest.mark.parametrize(("placement", "budget"), [(AZURE, 100), (GCP, 10)], ids=["same", "changed"])
+@pytest.mark.parametrize(
+    ("placement", "budget"), [(AZURE, 100), pytest.param(GCP, 10, marks=pytest.mark.slow)], ids=["same", "changed"]
+)
 @pytest.mark.usefixtures("fast_terraform")
 def test_join_survives_each_failure(parties, placement, budget):
     parties.run("parent", f"{INVITE} {placement}")

@@ -79,7 +79,12 @@ def inject_into_forks(clinic: Path, mark: Path, statement: str) -> None:
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     "statement",
-    ["pass", "os._exit(1)", DIES_AS_IT_SENDS, "multiprocessing.Process().start()"],
+    [
+        "pass",
+        pytest.param("os._exit(1)", marks=pytest.mark.slow),
+        DIES_AS_IT_SENDS,
+        "multiprocessing.Process().start()",
+    ],
     ids=["sound", "one dies", "one dies as it sends", "one starts a process"],
 )
 def test_forks_give_the_model_of_a_single_process(clinic: Path, tmp_path: Path, statement: str) -> None:

@@ -98,6 +98,7 @@ def parties(minio):
     return connected
 
 
+@pytest.mark.slow
 def test_minio_passes_the_store_conformance_suite(minio):
     minio.mc("mb", "--with-versioning", "store/conformance")
     command = [sys.executable, "-m", "tests.protocol.stores.conformance", "s3://conformance"]

@@ -84,7 +84,9 @@ def test_column_and_score_figures_match_scikit_learn(frames, tmp_path, source):
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore:.*outside the learned range")
 @pytest.mark.filterwarnings("ignore:The predictions take the mean of the sites")
-@pytest.mark.parametrize("model", [("--model", "glm", "--site-effects"), ("--model", "trees")])
+@pytest.mark.parametrize(
+    "model", [("--model", "glm", "--site-effects"), pytest.param(("--model", "trees"), marks=pytest.mark.slow)]
+)
 def test_model_validation_warns_of_training_sites(frames, model):
     run_exact_study("fitted", *model, files=("east.csv", "north.csv"))
     output, summary = run_exact_study("check", "--validate", "fitted")

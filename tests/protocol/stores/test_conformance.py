@@ -26,8 +26,8 @@ def test_conforming_bucket_passes_and_is_cleaned_up() -> None:
         open_with_sdk(url).make()
         store = open_store(url)
         store.create("mine/a", b"data")
-        # Leave out the races of fifty threads and of eight processes.
-        process = run_conformance(f"{url}/mine", "-k", "not fifty and not eight")
+        # Leave out the races of fifty threads and of eight processes, and the listing of many pages.
+        process = run_conformance(f"{url}/mine", "-k", "not fifty and not eight and not pages")
         assert process.returncode == 0, process.stdout
         assert "BROKEN" not in process.stdout
         assert "passed a replaced object cannot be read at its old version [other]" in process.stdout

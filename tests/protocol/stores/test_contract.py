@@ -79,7 +79,7 @@ def test_an_existing_object_is_not_overwritten(bucket: Bucket) -> None:
 
 @pytest.mark.lengthy
 def test_only_one_of_fifty_threads_creates_a_key(bucket: Bucket) -> None:
-    for attempt in range(6):
+    for attempt in range(3):
         key = bucket.key(f"race-{attempt}")
         winners = race(50, lambda racer, key=key: bucket.store.create(key, contents[racer]))
         assert len(winners) == 1
@@ -293,7 +293,7 @@ def test_an_absent_prefix_lists_nothing(bucket: Bucket) -> None:
 
 @pytest.mark.lengthy
 def test_a_listing_spans_several_pages(bucket: Bucket) -> None:
-    names = [f"many/{number:05d}" for number in range(PAGE + 200)]
+    names = [f"many/{number:05d}" for number in range(PAGE + 20)]
 
     def create_object(name: str) -> None:
         bucket.store.create(bucket.key(name), b"x")

@@ -28,7 +28,7 @@ def shorten(text):
     [
         pytest.param((), id="open"),
         pytest.param(("--secure-aggregation",), id="masked"),
-        pytest.param(PROTECTED, id="private"),
+        pytest.param(PROTECTED, id="private", marks=pytest.mark.slow),
         pytest.param((*PROTECTED, "--rounds", 20), id="self-tuned"),
     ],
 )
