@@ -118,13 +118,13 @@ def personalize_copy(
             f"personalize(): expected a trained torch.nn.Module, got {type(model).__name__}: pass "
             "client.final_model().load_into(model), or run.model()"
         )
-    dataset = to_dataset(examples, "personalize()")
     with torch.inference_mode(mode=False), training_in_script():
         module = copy_module(model)
         device = next((str(weight.device) for weight in module.parameters() if weight.requires_grad), None)
         if device is None:
             raise TaskError("personalize(): all weights are frozen: call requires_grad_() on the layers to adapt")
-        task = _build_task({"model": lambda: module, "data": lambda *_: dataset, **functions}, "personalize()")
+        task = _build_task({"model": lambda: module, "data": lambda *_: None, **functions}, "personalize()")
+        dataset = to_dataset(examples, "personalize()", task)
         require_suitable_loss(task, module, dataset, device)
         task = _with_batch_loss_if_possible(task, module, dataset, device)
         adaptation = adapt_module(task, module, dataset, batch_size=batch_size, device=device, is_overdue=is_overdue)
@@ -184,10 +184,11 @@ class ScriptModel:
     ) -> Learned:
         """Train the assignment's global model on `dataset`, and return the update; raises as `LocalTraining` does."""
         assert assignment.client is not None, "a round names its client"
-        self._dataset = to_dataset(dataset, "round.train()")
+        task = self._make_task("round.train()", loss=loss, collate=collate)
+        self._dataset = to_dataset(dataset, "round.train()", task)
         self._held_out = None
         if assignment.settings.metrics.private_score and held_out is not None:
-            self._held_out = to_dataset(held_out, "held_out", may_be_empty=True)
+            self._held_out = to_dataset(held_out, "held_out", task, may_be_empty=True)
         client = assignment.client.model_copy(update={"data": ""})  # the script has read the data
         arguments = (client, loss, collate, scores)
         with training_in_script():
@@ -202,7 +203,7 @@ class ScriptModel:
     ) -> tuple[Metrics, list[Notice]]:
         """Return the measures of the global model in `content`, and any warnings; raises TaskError."""
         task = self._make_task("held_out", loss=loss, collate=collate)
-        measures, notices = measure_held_out(task, content, to_dataset(held_out, "held_out"), device)
+        measures, notices = measure_held_out(task, content, to_dataset(held_out, "held_out", task), device)
         return drop_label_metrics(measures), notices
 
     def evaluate(
@@ -211,9 +212,9 @@ class ScriptModel:
         """Return `measure`, with the user's own metrics and the comparison with a local-only model."""
         task = self._make_task("client.evaluate()", **functions)
         if local_only is not None:
-            local_only = replace(local_only, examples=to_dataset(local_only.examples, "training"))
+            local_only = replace(local_only, examples=to_dataset(local_only.examples, "training", task))
         with training_in_script():
-            return evaluate_joining(task, content, to_dataset(held_out, "held_out"), client, local_only)
+            return evaluate_joining(task, content, to_dataset(held_out, "held_out", task), client, local_only)
 
     def _make_task(self, name: str, **functions: Any) -> Task:
         task = _build_task({"model": self._build, "data": self._read_split, **functions}, name)

@@ -160,6 +160,13 @@ def test_data_frame_needs_numbers_and_a_column_of_targets(tmp_path):
     assert round_.train(model, (inputs, inputs[0] > 0))
 
 
+def test_a_missing_label_in_a_series_costs_only_its_example(tmp_path, caplog):
+    model = build("plain")
+    round_ = poll(start(tmp_path, initial=model.state_dict()).connect())
+    assert round_.train(model, (pd.DataFrame(np.eye(4)), pd.Series([None, 1, 2, 3])))
+    assert "1 of 4 examples count as 0" in caplog.text
+
+
 PREVIOUS_INPUT = [0.0]
 
 

@@ -8,7 +8,9 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, TensorDataset
 
+from fedbucket.learners.neural.data.codes import find_codes, to_codes
 from fedbucket.learners.neural.data.structures import count_rows, list_leaves, map_leaves, map_tensors
+from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
 
@@ -25,8 +27,11 @@ class NestedTensorDataset(Dataset[Any]):
         return map_tensors(itemgetter(index), self.pair)
 
 
-def to_dataset(dataset: Any, call: str, *, may_be_empty: bool = False) -> Any:
-    """Return a script's Dataset, or a Dataset of its tuple (inputs, targets); raises TaskError, which names `call`."""
+def to_dataset(dataset: Any, call: str, task: Task | None = None, *, may_be_empty: bool = False) -> Any:
+    """Return a script's Dataset, or a Dataset of its tuple (inputs, targets); raises TaskError, which names `call`.
+
+    The model and the loss of `task` decide which data frames and series hold codes.
+    """
     if hasattr(dataset, "to_numpy"):  # a data frame or a series
         raise TaskError(
             f"{call}: expected a tuple (inputs, targets), such as (frame[columns], frame[target]), got one "
@@ -39,14 +44,15 @@ def to_dataset(dataset: Any, call: str, *, may_be_empty: bool = False) -> Any:
         )
     if isinstance(dataset, tuple) and dataset and all(map(_has_axes, dataset)):
         _require_one_length(dataset, call)
-        dataset = TensorDataset(*(_to_tensor(part, call) for part in dataset))
+        tensors = tuple(_to_tensor(part, call) for part in dataset)
+        dataset = TensorDataset(*_restore_codes(task, dataset, tensors, call))
     elif _is_nested_pair(dataset):
         _require_one_length(dataset, call)
         inputs, targets = dataset
-        convert_input = _to_tensor if _has_axes(inputs) else _to_numbers_or_codes
+        convert_input = _to_tensor if _has_axes(inputs) else _to_numbers
         inputs = map_leaves(lambda part: convert_input(part, call), inputs)
         targets = map_leaves(lambda part: _to_tensor(part, call), targets)
-        dataset = NestedTensorDataset((inputs, targets))
+        dataset = NestedTensorDataset(_restore_codes(task, dataset, (inputs, targets), call))
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
         raise TaskError(
             f"{call}: expected a Dataset with a length, got {type(dataset).__name__}. fedbucket makes the "
@@ -84,22 +90,38 @@ def _require_one_length(parts: Any, call: str) -> None:
         )
 
 
-def _to_numbers_or_codes(part: Any, call: str) -> torch.Tensor:
-    """Convert one of several inputs. A data frame of only integers becomes int64, as an embedding needs."""
-    if hasattr(part, "columns") and part.to_numpy().dtype.kind in "iu":
-        return torch.from_numpy(part.to_numpy().astype(np.int64, order="C"))
-    return _to_tensor(part, call)
+def _to_numbers(part: Any, call: str) -> torch.Tensor:
+    """Convert one of several inputs. A series becomes floating-point too, whatever its values."""
+    tensor = _to_tensor(part, call)
+    return tensor.to(torch.get_default_dtype()) if hasattr(part, "to_numpy") else tensor
+
+
+def _restore_codes(task: Task | None, dataset: tuple[Any, ...], tensors: Any, call: str) -> Any:
+    """Return `tensors`, with int64 for each series, or frame among several inputs, that holds codes."""
+    parts = list_leaves(dataset)
+    converted = list_leaves(tensors)
+    has_several_inputs = not _has_axes(dataset[0])
+    candidates = []
+    for position, (part, tensor) in enumerate(zip(parts, converted, strict=True)):
+        if hasattr(part, "to_numpy") and tensor.is_floating_point() and (has_several_inputs or tensor.ndim == 1):
+            candidates.append(position)
+    if task is None or not candidates:
+        return tensors
+    for position in find_codes(task, tensors, candidates):
+        exact = _to_tensor(parts[position], call, torch.float64)
+        converted[position] = to_codes(exact.double())
+    return map_leaves(lambda _: converted.pop(0), tensors)
 
 
 def _has_axes(value: Any) -> bool:
     return bool(getattr(value, "shape", ()))
 
 
-def _to_tensor(part: Any, call: str) -> torch.Tensor:
+def _to_tensor(part: Any, call: str, float_dtype: torch.dtype | None = None) -> torch.Tensor:
     """Convert an array, a data frame or a series to a tensor.
 
     An array keeps its dtype. A series of integers or Booleans becomes int64. Any other series, and every data frame,
-    gets PyTorch's default floating-point dtype.
+    gets `float_dtype`, or else PyTorch's default.
     """
     try:
         if not hasattr(part, "to_numpy"):
@@ -109,7 +131,7 @@ def _to_tensor(part: Any, call: str) -> torch.Tensor:
             values = np.where(part.isna(), np.nan, values)
         if values.ndim == 1 and values.dtype.kind in "biu":  # Boolean, signed integer or unsigned integer
             return torch.from_numpy(values.astype(np.int64))
-        return torch.from_numpy(values.astype(np.float64, order="C")).to(torch.get_default_dtype())
+        return torch.from_numpy(values.astype(np.float64, order="C")).to(float_dtype or torch.get_default_dtype())
     except (TypeError, ValueError) as error:
         raise TaskError(
             f"{call}: expected inputs and targets of numbers ({error}). Nothing was charged or sent"

@@ -12,6 +12,7 @@ from fedbucket.learners.neural.data.script_data import to_dataset
 from fedbucket.learners.neural.private_score.own_scores import join_scores
 from fedbucket.learners.neural.private_score.site_scorer import SCORED_SPLIT
 from fedbucket.learners.neural.script_model import make_builder
+from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.protocol.errors import RequestError
 from fedbucket.wording import join_first_few, make_id
 
@@ -53,23 +54,25 @@ class SiteExamples:
         return {"model": make_builder(model, must_copy=True), "data": self.read, **given}
 
 
-def arrange_examples(data: Any, test: Any, sites: int | None) -> SiteExamples:
+def arrange_examples(model: Any, data: Any, test: Any, sites: int | None, **optional: Any) -> SiteExamples:
     """Return the data sets by site; raises RequestError or TaskError for an argument of another form."""
     if isinstance(data, Mapping) and sites is not None:
         raise RequestError("sites", "divides one data set, but `data` already has one per site: leave it out")
     _require_same_column_order(data, test)
+    no_examples = SiteExamples(training={}, held_out={}, test=None)
+    task = task_of(no_examples.list_functions(model, **optional), version="")
     if sites is not None:
-        training = _divide(to_dataset(data, "data"), sites)
+        training = _divide(to_dataset(data, "data", task), sites)
     elif isinstance(data, Mapping) and data:
-        training = _read_by_site(data, "data")
+        training = _read_by_site(data, "data", task)
     else:
         raise RequestError("data", f"{_EXPECTED_SITES}. To divide one data set at random, add sites=3")
 
     if test is None:
         return SiteExamples(training, held_out={}, test=None)
     if not isinstance(test, Mapping):
-        return SiteExamples(training, held_out={}, test=to_dataset(test, "test"))
-    held_out = _read_by_site(test, "test")
+        return SiteExamples(training, held_out={}, test=to_dataset(test, "test", task))
+    held_out = _read_by_site(test, "test", task)
     if held_out.keys() != training.keys():
         raise RequestError("test", f"expected one data set, or one for each of {join_first_few(list(training))}")
     return SiteExamples(training, held_out, test=ConcatDataset(held_out.values()))
@@ -98,7 +101,7 @@ def _locate_columns(value: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, .
     return positions
 
 
-def _read_by_site(datasets: Mapping[Any, Any], argument: str) -> dict[str, Any]:
+def _read_by_site(datasets: Mapping[Any, Any], argument: str, task: Task) -> dict[str, Any]:
     by_site = {}
     for name, dataset in datasets.items():
         site = make_id(str(name))
@@ -106,7 +109,7 @@ def _read_by_site(datasets: Mapping[Any, Any], argument: str) -> dict[str, Any]:
             raise RequestError(
                 argument, f"expected names that differ in their Latin letters or digits: rename {name!r}"
             )
-        by_site[site] = to_dataset(dataset, f"{argument}[{name!r}]")
+        by_site[site] = to_dataset(dataset, f"{argument}[{name!r}]", task)
     return by_site
 
 

@@ -8,6 +8,7 @@ from torch import nn
 import fedbucket
 from fedbucket.learners.neural.checks.input_checks import loads_without_own_code, note_large_inputs
 from fedbucket.learners.neural.data.script_data import to_dataset
+from fedbucket.learners.neural.data.structures import list_tensors
 from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol.errors import RequestError, TaskError
 
@@ -83,3 +84,29 @@ def test_the_advice_on_large_inputs_spares_the_codes():
     assert "only the numeric columns" in note
     assert "Sequential" not in note
     assert not note_large_inputs(task, to_dataset(((NUMBERS / 50, CODES), EVENTS), "data"))
+
+
+@pytest.mark.parametrize("form", [pd.Series, pd.DataFrame])
+@pytest.mark.parametrize("odd", [3, None, pd.NA, 0.5, float("inf")])
+@pytest.mark.parametrize(
+    "look_up",
+    [nn.Embedding(14, 2), lambda codes: nn.functional.one_hot(codes - 1, 14)[..., :2], lambda codes: NUMBERS[codes]],
+)
+def test_one_value_changes_no_other_example(form, odd, look_up):
+    model = Mixed(scales=False)
+    del model.table
+    model.table = look_up
+    task = task_of({"model": lambda: model, "data": print}, "")
+    inputs = (pd.DataFrame({"age": [odd, 70], "dose": [1, 2]}), form([odd, 2**24 + 1]))
+    dataset = to_dataset((inputs, EVENTS[:2]), "data", task)
+    numbers, codes, _ = list_tensors(dataset[1])
+    assert (numbers.dtype, codes.dtype) == (torch.float32, torch.int64)
+    assert (numbers.tolist(), codes.item()) == ([70, 2], 2**24 + 1)
+    assert list_tensors(dataset[0])[1].item() == (3 if isinstance(odd, int) else -(2**31))
+
+
+@pytest.mark.parametrize(("loss", "dtype"), [(nn.CrossEntropyLoss(), torch.int64), (torch.dist, torch.float32)])
+def test_a_missing_label_leaves_the_others_classes(loss, dtype):
+    task = task_of({"model": lambda: nn.Linear(2, 2), "data": print, "loss": loss}, "")
+    _, label = to_dataset((NUMBERS[:2], pd.Series([None, 1])), "data", task)[1]
+    assert (label.item(), label.dtype) == (1, dtype)
