@@ -112,4 +112,5 @@ def measure_errors(batches: Sequence[ErrorSums]) -> Metrics:
         unexplained = (squared_errors / variation)[varies].mean()
     else:
         unexplained = squared_errors.sum() / variation.sum()
-    return {"r2": 1 - float(unexplained), **measures}
+    r2 = 1 - float(unexplained)
+    return {"r2": 0.0 if abs(r2) < _ROUNDING else r2, **measures}  # the mean's r² is 0 but for rounding
