@@ -20,6 +20,7 @@ from fedbucket.client.device import check_device
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.assessment.evaluation import mean_loss
+from fedbucket.learners.neural.assessment.faulty_examples import find_faulty_examples, warn_of_faulty_examples
 from fedbucket.learners.neural.assessment.personalization import OUT_OF_TIME, adapt_module
 from fedbucket.learners.neural.checks.input_checks import loads_without_own_code, note_large_inputs, note_large_targets
 from fedbucket.learners.neural.checks.preflight import check_task
@@ -125,10 +126,25 @@ def personalize_copy(
             raise TaskError("personalize(): all weights are frozen: call requires_grad_() on the layers to adapt")
         task = _build_task({"model": lambda: module, "data": lambda *_: None, **functions}, "personalize()")
         dataset = to_dataset(examples, "personalize()", task)
-        require_suitable_loss(task, module, dataset, device)
-        task = _with_batch_loss_if_possible(task, module, dataset, device)
-        adaptation = adapt_module(task, module, dataset, batch_size=batch_size, device=device, is_overdue=is_overdue)
-    return module, [OUT_OF_TIME] if adaptation.ran_out_of_time else []
+        try:
+            return module, _adapt(task, module, dataset, batch_size, device, is_overdue)
+        except TaskError:  # the search costs a pass over all examples, so it waits for a failure
+            module.load_state_dict(model.state_dict())
+            faulty = find_faulty_examples(with_loss_per_example(task, dataset), module, dataset, device, is_overdue)
+            if not faulty:
+                raise
+        valid = Subset(dataset, sorted(set(range(len(dataset))) - set(faulty)))
+        notices = _adapt(task, module, valid, batch_size, device, is_overdue)
+    return module, [warn_of_faulty_examples(faulty, len(dataset)), *notices]
+
+
+def _adapt(
+    task: Task, module: Module, dataset: Any, batch_size: int | None, device: str, is_overdue: Callable[[], bool]
+) -> list[Notice]:
+    require_suitable_loss(task, module, dataset, device)
+    task = _with_batch_loss_if_possible(task, module, dataset, device)
+    adaptation = adapt_module(task, module, dataset, batch_size=batch_size, device=device, is_overdue=is_overdue)
+    return [OUT_OF_TIME] if adaptation.ran_out_of_time else []
 
 
 def _with_batch_loss_if_possible(task: Task, module: Module, dataset: Any, device: str) -> Task:

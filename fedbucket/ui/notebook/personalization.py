@@ -52,7 +52,7 @@ def personalize(
         module, notices = personalize_own_copy(
             model, dataset, batch_size, lambda: time.monotonic() > deadline, loss=loss, collate=collate
         )
-    warn_of(replace(notice, remedy="Allow more with `seconds=`.") for notice in notices)
+    warn_of(replace(notice, remedy=notice.remedy or "Allow more with `seconds=`.") for notice in notices)
     return module
 
 

@@ -102,6 +102,21 @@ def test_the_time_limit_keeps_the_best_model_so_far(monkeypatch):
     assert 0.5 < r2(own, draw(500, level=20)) < 0.9
 
 
+@pytest.mark.parametrize(
+    ("loss", "target", "row"), [(SQUARED, torch.nan, 7), (nn.BCEWithLogitsLoss(), 99, 7), (None, 9, 0)]
+)
+def test_a_faulty_example_is_left_out(loss, target, row):
+    model = nn.Linear(2, 1 if loss else 2)
+    inputs = torch.randn(30, 2)
+    labels = torch.arange(30) % 2
+    targets = labels[:, None].float() if loss else labels
+    targets[row] = target
+    with pytest.warns(fedbucket.StudyWarning, match=f"left out 1 of 30 examples, the first at index {row}. Look for"):
+        own = fedbucket.personalize(model, (inputs, targets), loss)
+    others = torch.arange(30) != row
+    assert torch.equal(own.weight, fedbucket.personalize(model, (inputs[others], targets[others]), loss).weight)
+
+
 def test_an_error_in_training_is_not_taken_for_a_high_rate():
     class Broken(nn.Linear):
         def forward(self, inputs):
@@ -118,7 +133,7 @@ def test_an_error_in_training_is_not_taken_for_a_high_rate():
         ({"model": half_right}, "load_into"),
         ({"model": half_right().requires_grad_(requires_grad=False)}, "frozen"),
         ({"dataset": draw(9)}, "at least 10"),
-        ({"dataset": (draw(30)[0].index_fill(0, torch.tensor(7), torch.nan), torch.ones(30, 1))}, "NaN"),
+        ({"dataset": (draw(30)[0].index_fill(0, torch.arange(7), torch.nan), torch.ones(30, 1))}, "NaN"),
         ({"loss": None}, "loss: is missing"),
         ({"seconds": 0}, "seconds"),
         ({"batch_size": 0}, "batch_size"),
@@ -137,6 +152,7 @@ def test_a_rehearsal_shows_what_each_site_would_get(capsys):
         run = fedbucket.simulate(half_right(), sites, SQUARED, test=test, **FEDAVG)
     own = fedbucket.personalize(run.model(), sites["north"], SQUARED, batch_size=32)
     assert run.summary["by_client"]["north"]["metrics"]["personalized"]["r2"] == pytest.approx(r2(own, test["north"]))
+    assert run.summary["by_client"]["north"]["metrics"]["constant"]["r2"] == 0
     (warning,) = [str(entry.message) for entry in caught if "north" in str(entry.message)]
     assert "worse than the local-only model at north and south" in warning
     assert "fedbucket.personalize" in warning

@@ -15,7 +15,8 @@ from torch.nn import Module, functional
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.learners.neural.assessment.evaluation import run_batches
-from fedbucket.learners.neural.data.structures import list_tensors, to_device
+from fedbucket.learners.neural.assessment.faulty_examples import NOT_FINITE, require_valid_batch
+from fedbucket.learners.neural.data.structures import to_device
 from fedbucket.learners.neural.rehearsal.folds import Fold
 from fedbucket.learners.neural.rehearsal.risks import find_scores
 from fedbucket.learners.neural.task import Task
@@ -25,10 +26,6 @@ _CAPPED_QUANTILE = 0.99
 _USUAL_ALLOWANCE = 0.005
 _BRIER_ALLOWANCE = 0.07
 _TOLERANCE = 1e-3  # relative
-_NOT_FINITE = (
-    "expected a finite loss of the global model on the training rows: check whether the rows contain NaN, and whether "
-    "training diverged"
-)
 
 RowErrors = Callable[[Tensor, Tensor], Tensor]
 
@@ -66,9 +63,7 @@ class FoldValidation:
         by_kind: dict[RowErrors, list[Tensor]] = {}
         for output, targets, rows in (batch for fold in folds for batch in self._predict(fold)):
             loss = task.loss(output, targets).item()
-            has_valid_values = all(tensor.isfinite().all() for tensor in list_tensors((find_scores(output), targets)))
-            if not math.isfinite(loss) and not has_valid_values:
-                raise TaskError(f"{task.path}: {_NOT_FINITE}")
+            require_valid_batch(task, output, targets, loss)
             losses.append(torch.full((rows,), loss))
             if kind := _recognise_loss(find_scores(output), targets, loss):
                 by_kind.setdefault(kind, []).append(kind(find_scores(output), targets))
@@ -77,7 +72,7 @@ class FoldValidation:
         errors = torch.cat(by_kind[self._row_errors] if self._row_errors else losses)
         self._is_defined = errors.isfinite()  # Cox's loss may not be, in a batch without an event
         if not self._is_defined.any():
-            raise TaskError(f"{task.path}: {_NOT_FINITE}")
+            raise TaskError(f"{task.path}: {NOT_FINITE}")
         self._cap = float(errors.quantile(_CAPPED_QUANTILE)) if self._row_errors is _square_errors else math.inf
         self.allowance = _BRIER_ALLOWANCE if self._row_errors is _score_brier else _USUAL_ALLOWANCE
         self.initial_error = self.average([errors])
