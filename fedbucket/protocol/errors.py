@@ -23,6 +23,7 @@
     ├── UnusableInput           an estimator cannot use its data or its parameters; also a ValueError
     │   └── FeatureCountError   the input of Standardize has the wrong number of features
     ├── TrainingPaused          training saved a checkpoint before its time ran out; the next invocation resumes it
+    ├── OutOfTime               a search has reached its time limit, and keeps its best candidate
     ├── RoundClosed             a round closed while a client trained for it; nothing is charged or stored
     ├── RankLost                a process under torchrun has ended or does not reply; the round can resume
     ├── RunStopped              a local run needs a person to act; running it again resumes it
@@ -36,6 +37,7 @@
         ├── Refused             the store permanently refuses the request
         │   └── AccessDenied    the caller lacks the permission
         │       └── Retained    a retention policy or a hold protects the object
+        │           └── Held    a hold protects this one object
         ├── AlreadyExists       the key is taken; nothing was written
         ├── DifferentContent    the key holds other bytes than expected
         ├── NotFound
@@ -214,6 +216,10 @@ class UnsupportedModel(TaskError):
 
 class TrainingPaused(FedbucketError):
     """Training saved a checkpoint before its time ran out. The next invocation resumes it."""
+
+
+class OutOfTime(FedbucketError):
+    """A search has reached its time limit, and keeps its best candidate."""
 
 
 class RoundClosed(FedbucketError):

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.assessment.validation_error import FoldValidation, OutOfTime
+from fedbucket.learners.neural.assessment.validation_error import FoldValidation
 from fedbucket.learners.neural.privacy.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.rehearsal.folds import Fold
 from fedbucket.learners.neural.rehearsal.rival_steps import AdamModel, Descent, RivalSetup, State
@@ -22,7 +22,7 @@ from fedbucket.learners.neural.rehearsal.rivals import is_large_model
 from fedbucket.learners.neural.target_scale import find_output_layer
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.torch_internals import is_batch_norm, is_instance_norm
-from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.errors import OutOfTime, TaskError
 
 _FIRST_RATE = 0.03
 _RATE_FACTOR = 4

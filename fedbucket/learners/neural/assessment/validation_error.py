@@ -20,7 +20,7 @@ from fedbucket.learners.neural.data.structures import to_device
 from fedbucket.learners.neural.rehearsal.folds import Fold
 from fedbucket.learners.neural.rehearsal.risks import find_scores
 from fedbucket.learners.neural.task import Task
-from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.errors import OutOfTime, TaskError
 
 _CAPPED_QUANTILE = 0.99
 _USUAL_ALLOWANCE = 0.005
@@ -28,10 +28,6 @@ _BRIER_ALLOWANCE = 0.07
 _TOLERANCE = 1e-3  # relative
 
 RowErrors = Callable[[Tensor, Tensor], Tensor]
-
-
-class OutOfTime(Exception):
-    """Ends a search, which keeps its best candidate."""
 
 
 class FoldValidation:
