@@ -169,7 +169,7 @@ def arrange_rehearsal(
     """Return each site's number of examples, and the functions of a task, from the arguments of `simulate`."""
     from fedbucket.learners.neural.rehearsal.examples import arrange_examples
 
-    examples = arrange_examples(model, data, test, sites, **optional)
+    examples = arrange_examples(data, test, sites, model, **optional)
     sizes = {site: len(dataset) for site, dataset in examples.training.items()}
     return sizes, examples.list_functions(model, **optional)
 

@@ -54,8 +54,10 @@ def _locate_codes(function: Callable[..., Any], arguments: list[Any]) -> int | N
     """Return the index of the argument that must hold integers, if the function has one."""
     if function in (functional.embedding, functional.embedding_bag, functional.one_hot):
         return 0
-    if function is Tensor.__getitem__:
+    if function in (Tensor.__getitem__, functional.multi_margin_loss):
         return 1
+    if function in (torch.gather, Tensor.gather) and len(arguments) > 2:
+        return 2
     if function in (functional.cross_entropy, functional.nll_loss):
         scores, targets = arguments[:2]
         if targets.ndim < scores.ndim and scores.shape[1:] != (1,):  # not probabilities, and not a regression

@@ -54,13 +54,13 @@ class SiteExamples:
         return {"model": make_builder(model, must_copy=True), "data": self.read, **given}
 
 
-def arrange_examples(model: Any, data: Any, test: Any, sites: int | None, **optional: Any) -> SiteExamples:
+def arrange_examples(data: Any, test: Any, sites: int | None, model: Any = None, **optional: Any) -> SiteExamples:
     """Return the data sets by site; raises RequestError or TaskError for an argument of another form."""
     if isinstance(data, Mapping) and sites is not None:
         raise RequestError("sites", "divides one data set, but `data` already has one per site: leave it out")
     _require_same_column_order(data, test)
     no_examples = SiteExamples(training={}, held_out={}, test=None)
-    task = task_of(no_examples.list_functions(model, **optional), version="")
+    task = None if model is None else task_of(no_examples.list_functions(model, **optional), version="")
     if sites is not None:
         training = _divide(to_dataset(data, "data", task), sites)
     elif isinstance(data, Mapping) and data:
@@ -101,7 +101,7 @@ def _locate_columns(value: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, .
     return positions
 
 
-def _read_by_site(datasets: Mapping[Any, Any], argument: str, task: Task) -> dict[str, Any]:
+def _read_by_site(datasets: Mapping[Any, Any], argument: str, task: Task | None) -> dict[str, Any]:
     by_site = {}
     for name, dataset in datasets.items():
         site = make_id(str(name))

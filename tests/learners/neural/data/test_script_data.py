@@ -105,7 +105,15 @@ def test_one_value_changes_no_other_example(form, odd, look_up):
     assert list_tensors(dataset[0])[1].item() == (3 if isinstance(odd, int) else -(2**31))
 
 
-@pytest.mark.parametrize(("loss", "dtype"), [(nn.CrossEntropyLoss(), torch.int64), (torch.dist, torch.float32)])
+@pytest.mark.parametrize(
+    ("loss", "dtype"),
+    [
+        (nn.CrossEntropyLoss(), torch.int64),
+        (nn.MultiMarginLoss(), torch.int64),
+        (lambda scores, labels: scores.gather(1, labels[:, None]).mean(), torch.int64),
+        (torch.dist, torch.float32),
+    ],
+)
 def test_a_missing_label_leaves_the_others_classes(loss, dtype):
     task = task_of({"model": lambda: nn.Linear(2, 2), "data": print, "loss": loss}, "")
     _, label = to_dataset((NUMBERS[:2], pd.Series([None, 1])), "data", task)[1]
