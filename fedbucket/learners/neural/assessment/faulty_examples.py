@@ -69,7 +69,7 @@ def find_faulty_examples(
         return False
 
     faulty = []
-    for part in torch.arange(len(dataset)).split(_ROWS_PER_PART):
+    for part in torch.split(torch.arange(len(dataset)), _ROWS_PER_PART):
         if is_faulty(part.tolist()):
             faulty += [row for row in part.tolist() if is_faulty([row, row])]  # a loss may need two rows
         if len(faulty) > _MAX_FAULTY_SHARE * len(dataset) or is_overdue():
