@@ -65,7 +65,8 @@ class LocalCloud:
 
     Args:
         print_line: called with each line for the user.
-        progress: shows the rounds after the first. Without it, every event gets a line.
+        progress: shows the rounds after the first.
+        is_brief: without `progress`, each of those rounds gets one line, instead of one per event.
 
     Attributes:
         federation: the federation, with the settings as they are published here.
@@ -81,8 +82,10 @@ class LocalCloud:
         init: Path | None,
         print_line: Callable[[str], None],
         progress: Progress | None = None,
+        is_brief: bool = False,
     ) -> None:
         self._progress = progress
+        self._is_brief = is_brief
         self._placement = Placement(folder, cloud, clouds=(cloud,), has_own_hardware=False, parent_name=EMULATED_BUCKET)
         self.federation, self._model = prepare_run(self._placement, run, init, print_line)
         self.variables: dict[str, str] = {}
@@ -119,7 +122,7 @@ class LocalCloud:
                 self._processes += processes
 
             self._write_user_files()
-            self._narrator = Narrator(open_store(self.parent_bucket), settings, self._progress)
+            self._narrator = Narrator(open_store(self.parent_bucket), settings, self._progress, self._is_brief)
             buckets = _LiveBuckets(open_store(self.parent_bucket), placement, run)
             keep_bytes = self.federation.local.keep_bytes
             self._disk_limit = DiskLimit(buckets, settings.name, self.federation.clients, keep_bytes)

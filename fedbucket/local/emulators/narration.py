@@ -26,9 +26,13 @@ class Narrator:
 
     Args:
         progress: if given, it takes the place of the routine lines after the first round.
+        is_brief: without `progress`, a routine round after the first gets only the line of its model.
     """
 
-    def __init__(self, parent: Store, settings: FederationSettings, progress: Progress | None = None) -> None:
+    def __init__(
+        self, parent: Store, settings: FederationSettings, progress: Progress | None = None, is_brief: bool = False
+    ) -> None:
+        self._is_brief = is_brief or progress is not None
         self._progress = progress
         self._recorded: dict[int, set[str]] = {}  # the sites whose upload is recorded, by round
         self._parent = parent
@@ -58,7 +62,7 @@ class Narrator:
             self._progress.start(key.round)  # the first round is not timed, because it waits for the sites to start
         if is_final:
             consequence = "it is the final model"
-        elif self._is_abridged(key.round - 1):
+        elif self._progress is not None and self._is_abridged(key.round - 1):
             return None
         else:
             consequence = f"{self._name_round(key.round)} is open"
@@ -108,13 +112,14 @@ class Narrator:
             return f"upload of {receipt.client} rejected, {receipt.code}: {receipt.detail}"
         recorded = self._recorded.setdefault(receipt.round, set())
         recorded.add(receipt.client)
-        if self._progress is not None and self._is_abridged(receipt.round):
+        if not self._is_abridged(receipt.round):
+            return f"upload of {receipt.client} recorded ({len(recorded)} of {self._settings.clients_per_round})"
+        if self._progress is not None:
             self._progress.answered(receipt.round, recorded, participants(self._parent, self._settings, receipt.round))
-            return None
-        return f"upload of {receipt.client} recorded ({len(recorded)} of {self._settings.clients_per_round})"
+        return None
 
     def _is_abridged(self, round_: int) -> bool:
-        return self._progress is not None and round_ > 0
+        return self._is_brief and round_ > 0
 
     def _increment(self, kind: str, round_: int) -> int:
         """Count one more event of this kind in a round, and return the new count."""

@@ -104,6 +104,24 @@ def test_a_long_study_is_quiet_and_an_early_ctrl_c_still_saves_it(tmp_path, monk
 
 
 @pytest.mark.lengthy
+def test_later_rounds_get_one_line_unless_something_goes_wrong(tmp_path, monkeypatch):
+    create(tmp_path, "--rounds", 6)
+    with EmulateProcess([*EMULATE, "loop/federation.toml"], tmp_path, os.environ) as emulator:
+        emulator.wait_for("model 0 written")
+        monkeypatch.setenv("STORAGE_EMULATOR_HOST", read_storage_address(emulator))
+        sites = [fedbucket.connect(file, quiet=True) for file in tmp_path.glob("runs/loop/clients/*.toml")]
+        for site in sites * 2:
+            round_ = next(site.rounds(WAIT_TIMEOUT))
+            round_.submit(shift_weights(round_.weights, 1))
+        emulator.wait_for("model 2 written")
+        open_store("gs://fedbucket-emulator").create("loop/updates/north/000002.safetensors", b"no weights")
+        emulator.wait_for("round 3/6: upload of north rejected")
+        emulator.stop(signal.SIGTERM)
+    assert "round 1/6: upload of north recorded" in emulator.output
+    assert "round 2/6: " not in emulator.output
+
+
+@pytest.mark.lengthy
 def test_updates_and_releases_beyond_keep_bytes_are_pruned(tmp_path, monkeypatch):
     create(tmp_path, "--epsilon", 4, "--no-secure-aggregation", "--rounds", 4)
     (tmp_path / "loop/local.toml").write_text("keep_bytes = 1\n")

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from fedbucket.local.emulators.local_cloud import LocalCloud
 
 _CLOUDS = {"gcp": "Google Cloud, under functions-framework", "azure": "Azure, under the Azure Functions runtime"}
-_MAX_NARRATED_ROUNDS = 20
+_MAX_NARRATED_ROUNDS = 5  # a study up to this length gets a line per event
+_MAX_LISTED_ROUNDS = 20  # a study up to this length gets a line per round
 _ADVICE_AFTER_CTRL_C = "the run's folder keeps what was uploaded. If the study was unfinished, it cannot resume"
 
 
@@ -57,7 +58,7 @@ def command(
     "external", it waits for your scripts. Everything listens on 127.0.0.1 and needs no credentials, so other users of
     this machine can reach the buckets.
 
-    A study of over 20 rounds shows the events of its first round, and then only its progress and any problem.
+    A study of over 5 rounds shows the events of its first round, and then only its progress and any problem.
 
     It runs until Ctrl-C. You can then pass the run folder to `report` and `verify`. An earlier emulated run in that
     folder moves to earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.
@@ -80,8 +81,9 @@ def command(
                 echo_lines([f"The earlier run is now in {_format_path(earlier_run_folder)}"])
 
             rounds = folder.settings.total_rounds
-            progress = None if verbose or rounds <= _MAX_NARRATED_ROUNDS else Progress(sys.stdout, rounds)
-            local = LocalCloud(folder, cloud, run, init, partial(_print_line, progress), progress)
+            is_brief = not verbose and rounds > _MAX_NARRATED_ROUNDS
+            progress = Progress(sys.stdout, rounds) if is_brief and rounds > _MAX_LISTED_ROUNDS else None
+            local = LocalCloud(folder, cloud, run, init, partial(_print_line, progress), progress, is_brief)
             with local.running():
                 echo_lines(_describe_start(local, run))
                 summary, was_interrupted = _follow_and_save(local, stops_on_failure=until_finished)
