@@ -305,7 +305,7 @@ def _aggregate_frozen(
         if not frozen.is_new and exists(parent.store, str(keys.Discarded(federation, round_))):
             discard_if_stopped(parent.store, settings, round_)  # complete a stop that was interrupted
             return False
-        log.info("%s: round %d closes: aggregating %d updates", federation, round_, len(cohort.members))
+        log.info("%s: aggregating %d updates into model %d", federation, len(cohort.members), round_ + 1)
         _publish_rejections(parent.store, cohort)
         record_attendance(parent.store, settings, cohort)
         # Only a consortium's study can be abandoned.

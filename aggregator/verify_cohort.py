@@ -91,7 +91,7 @@ def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str |
     last_round = max(round_numbers, default=0)
     newest = newest_model(store, settings.name) or 0  # read last, because the run may still be advancing
     if last_round > newest:  # round n starts from model n
-        return f"round {last_round} has started, but there is no model {last_round}: models are missing"
+        return f"round {last_round + 1} has started, but there is no model {last_round}: models are missing"
     if finished is None:
         return None
     if finished.round != newest:

@@ -149,7 +149,7 @@ def test_lost_model_of_an_unfinished_run_is_detected() -> None:
         federation.parent_bucket.remove(str(key))
     last = list(verify(federation.parent_bucket, "orchard"))[-1]
     assert last.verdict == "bad"
-    assert last.detail == "round 2 has started, but there is no model 2: models are missing"
+    assert last.detail == "round 3 has started, but there is no model 2: models are missing"
 
 
 @pytest.mark.parametrize(

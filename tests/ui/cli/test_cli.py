@@ -96,7 +96,9 @@ def test_a_finished_run_is_not_run_again(finished: Path) -> None:
 def test_status_verify_and_report_of_a_finished_run(finished: Path) -> None:
     assert f"finished after {ROUNDS} rounds" in fedbucket("status", "clinic", cwd=finished).stdout
     assert json.loads(fedbucket("status", "clinic", "--json", cwd=finished).stdout)["finished"] == "rounds"
-    assert f"{ROUNDS} rounds, 0 bad" in fedbucket("verify", "clinic", cwd=finished).stdout
+    verified = fedbucket("verify", "clinic", cwd=finished).stdout
+    assert verified.split()[:3] == ["round", "1", "good"]
+    assert f"{ROUNDS} rounds, 0 bad" in verified
     (finished / "runs" / "clinic" / "report.html").unlink()
     fedbucket("report", "runs/clinic", cwd=finished)
     assert (finished / "runs" / "clinic" / "report.html").exists()

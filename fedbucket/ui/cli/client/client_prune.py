@@ -59,7 +59,7 @@ def command(client: Path, yes: bool, federation: str | None = None, delete: bool
                 click.echo(f"{name}: nothing to remove")
                 continue
             total_size = size(sum(info.size for info in releases.values()))
-            rounds = ranges(list(releases))
+            rounds = ranges([round_ + 1 for round_ in releases])
             click.echo(f"{name}: {len(releases)} released ({total_size}), of rounds {rounds}, would be removed")
             if not yes:
                 click.confirm("Remove them?", abort=True)

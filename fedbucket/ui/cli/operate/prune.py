@@ -27,7 +27,7 @@ from fedbucket.wording import count, ranges, series, size
 @click.command(name="prune", cls=NamingCommand)
 @PARENT
 @study_option("The study. Without it, only old heartbeats are deleted.")
-@click.option("--before", type=click.IntRange(min=1), metavar="ROUND", help="Prune only rounds below this one.")
+@click.option("--before", type=click.IntRange(min=1), metavar="N", help="Prune only the first N rounds.")
 @click.option("--keep", type=click.IntRange(min=1), metavar="NUMBER", help="Keep this many of the latest rounds.")
 @click.option("--delete", is_flag=True, help="Delete a finished study's models, results and updates for good.")
 @click.option("--yes", is_flag=True, help="Skip the confirmation.")
@@ -50,7 +50,7 @@ def command(
     if federation is None and given_round_options:
         raise click.UsageError("name the study to prune with --study NAME")
     if federation is not None and not delete and len(given_round_options) != 1:
-        raise click.UsageError("pass either --before ROUND or --keep NUMBER to select the rounds to prune")
+        raise click.UsageError("pass either --before N or --keep NUMBER to select the rounds to prune")
     with plain_errors():
         if is_client_file(parent):
             raise click.UsageError("--parent: expected a shared bucket; a site runs `fedbucket client prune`")
@@ -120,7 +120,7 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
     heartbeats = [info for consortium in consortiums for info in list_old_heartbeats(store, consortium)]
     if not updates_by_round and not heartbeats:
         if name:
-            click.echo(f"nothing to remove: no closed round below {max(before, 0)} has updates that can be pruned")
+            click.echo(f"nothing to remove: no closed round before model {max(before, 0)} has updates that can be pruned")
         else:
             click.echo("nothing to remove: no party has more than its newest heartbeat")
         return
@@ -136,7 +136,7 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
     for round_, updates in updates_by_round.items():
         assert name is not None, "only a named study has updates to remove"
         num_removed = retention.prune(store, name, round_, updates)
-        click.echo(f"round {round_:>3}  {num_removed} removed")
+        click.echo(f"round {round_ + 1:>3}  {num_removed} removed")
     if heartbeats:
         num_removed = retention.remove_heartbeats(store, heartbeats)
         click.echo(f"heartbeats  {num_removed} removed")
@@ -148,4 +148,5 @@ def _describe_updates(updates_by_round: Mapping[int, Sequence[ObjectInfo]]) -> s
     sizes = [update.size for updates in updates_by_round.values() for update in updates]
     update_noun = "updates" if len(sizes) > 1 else "update"
     round_noun = "round" if len(updates_by_round) == 1 else "rounds"
-    return f"{len(sizes)} {update_noun} ({size(sum(sizes))}) of {round_noun} {ranges(list(updates_by_round))}"
+    numbers = [round_ + 1 for round_ in updates_by_round]
+    return f"{len(sizes)} {update_noun} ({size(sum(sizes))}) of {round_noun} {ranges(numbers)}"

@@ -27,7 +27,7 @@ from fedbucket.ui.cli.terminal import plain_errors
 @click.command(name="verify", cls=NamingCommand)
 @RUN
 @STUDY
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, which counts rounds from 0.")
 def command(run: str, federation: str | None, as_json: bool) -> None:
     """Recompute every round and compare the models.
 
@@ -48,7 +48,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         for verdict in chain(inspection.verify(store, name), _verify_model_file(run, store, name)):
             verdicts.append(verdict)
             if not as_json:
-                click.echo(f"round {verdict.round:>3}  {verdict.verdict:<4}  {verdict.detail}")
+                click.echo(f"round {verdict.round + 1:>3}  {verdict.verdict:<4}  {verdict.detail}")
 
         bad_count = sum(verdict.verdict == "bad" for verdict in verdicts)
         pruned_count = sum(verdict.verdict == "pruned" for verdict in verdicts)
@@ -60,7 +60,8 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
             # The last round can have several verdicts, because the run's ending is checked too.
             round_count = len({verdict.round for verdict in verdicts})
             pruned_note = f", {pruned_count} pruned" if pruned_count else ""
-            click.echo(f"{round_count} rounds, {bad_count} bad{pruned_note}")
+            noun = "round" if round_count == 1 else "rounds"
+            click.echo(f"{round_count} {noun}, {bad_count} bad{pruned_note}")
         if bad_count:
             raise SystemExit(1)
 

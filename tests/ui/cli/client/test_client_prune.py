@@ -131,7 +131,7 @@ def test_command_previews_and_asks(tmp_path: Path, federation: PrivateFederation
 
     prompt = run_prune(answer="n\n")
     assert "orchard: 2 released (" in prompt
-    assert "of rounds 0–1, would be removed" in prompt
+    assert "of rounds 1–2, would be removed" in prompt
     assert release(0) in contents(state)
     assert "orchard: 2 removed" in run_prune("--yes")
     remaining = contents(state)

@@ -168,7 +168,7 @@ def test_pruning_shows_what_it_would_remove_and_asks(finished: FileStore, tmp_pa
     old_updates = [data for key, data in updates.items() if "/000002." not in key]  # round 2 is kept
     pruned_bytes = sum(len(data) for data in old_updates)
     result = fedbucket(*command, cwd=tmp_path, status=1)  # the prompt gets no answer
-    assert f"6 updates ({pruned_bytes / 1000:.2f}\N{NO-BREAK SPACE}kB) of rounds 0–1 of orchard" in result.stdout
+    assert f"6 updates ({pruned_bytes / 1000:.2f}\N{NO-BREAK SPACE}kB) of rounds 1–2 of orchard" in result.stdout
     assert contents(finished) == before
     fedbucket(*command, "--yes", cwd=tmp_path)
     report = json.loads(fedbucket("verify", finished.url, "--json", cwd=tmp_path).stdout)
