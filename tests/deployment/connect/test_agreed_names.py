@@ -100,7 +100,10 @@ FORMS = {
     "one frame": lambda frame: (frame, np.zeros(len(frame))),
     "frame and series": lambda frame: ((frame, frame["age"]), np.zeros(len(frame))),
     "autoencoder": lambda frame: (frame, frame),
-    "some inputs as targets": lambda frame: (frame, frame[["age", "ward_b"]]),
+    "autoencoder with a copy": lambda frame: (frame, frame.copy()),
+    "denoising autoencoder": lambda frame: (frame.assign(age=frame["age"] + 0.5), frame),
+    "one input as the target": lambda frame: (frame, frame[["age"]]),
+    "some inputs as targets": lambda frame: (frame, frame[["age", "ward_b"]].to_numpy("float32")),
 }
 
 

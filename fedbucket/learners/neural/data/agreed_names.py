@@ -115,8 +115,8 @@ def select_columns(dataset: Any, columns: Sequence[Name], call: str, *, is_stric
         if not _is_frame(part):
             return part
         header = _read_header(part)
-        # Targets are not compared with the inputs' header, because one row can change that.
-        is_named = part is frame or sorted(header) == sorted(agreed)
+        # A copy of the inputs gains or loses a dummy column together with them.
+        is_named = sorted(header) in (sorted(_read_header(frame)), sorted(agreed))
         if not is_named or (is_strict and header == agreed):
             return part
         if _differs_in_order(header, agreed) and _REORDERED not in notices:
