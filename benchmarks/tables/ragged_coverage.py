@@ -61,10 +61,12 @@ def make_life_table(**section: Any) -> LifeTable:
     return LifeTable(validate(Table, content | {"survival": survival, "columns": columns}, "the benchmark"))
 
 
-def simulate_curve(last_visits: Floats, noise_sd: float, generator: Generator) -> list[SurvivalPoint]:
+def simulate_curve(
+    last_visits: Floats, noise_sd: float, generator: Generator, mean_survival: float = MEAN_SURVIVAL
+) -> list[SurvivalPoint]:
     """Return the curve of patients with a constant hazard, who are followed up to these days."""
     life_table = make_life_table()
-    deaths = generator.exponential(MEAN_SURVIVAL, len(last_visits))
+    deaths = generator.exponential(mean_survival, len(last_visits))
     values = {"days": np.minimum(deaths, last_visits), "died": (deaths <= last_visits).astype(np.int64)}
     counts = life_table.sum_rows(Columns(values, np.ones(len(deaths))))
     state = life_table.step(Total(counts + generator.normal(0, noise_sd, len(counts)), noise_sd))
@@ -84,6 +86,18 @@ def measure_curves(design: str, noise_sd: float, runs: int) -> dict[str, float]:
     return dict(zip(("too_late", "too_early", "coverage"), np.mean(outcomes, axis=0).tolist(), strict=True))
 
 
+def measure_few_events(rows: int, expected_events: float, runs: int) -> float:
+    """Return the coverage of an exact curve at 900 days. Dropouts hide about a fifth of the `expected_events`."""
+    generator = np.random.default_rng(0)
+    survival = 1 - expected_events / rows
+    mean_survival = -900 / np.log(survival)
+    covers = []
+    for _ in range(runs):
+        points = simulate_curve(generator.exponential(2000, rows), 0, generator, mean_survival)
+        covers += [point.low <= survival <= point.high for point in points if point.time == 900]
+    return float(np.mean(covers))
+
+
 @click.command()
 @click.option("--runs", default=200, show_default=True, help="Runs with new noise, per design.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
@@ -97,7 +111,11 @@ def main(runs: int, out: Path | None) -> None:
     for design in _FOLLOW_UP:
         for noise_sd in (0, 5, 15):
             curves[f"{design}, noise {noise_sd}"] = measure_curves(design, noise_sd, runs)
-    publish({"means": means, "curves": curves}, out)
+    few_events = {}
+    for rows in (50, 500):
+        for events in (1, 3, 4, 5, 7, 10, 15, 20, 30, 45):
+            few_events[f"{events} of {rows} rows"] = measure_few_events(rows, events, 20 * runs)
+    publish({"means": means, "curves": curves, "few_events": few_events}, out)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,8 @@ import numpy as np
 
 from fedbucket.learners.regression.follow_up import NO_ROWS, ends_within
 from fedbucket.learners.regression.state import RegressionState
+from fedbucket.learners.results.few_events import estimate_share
+from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Columns
@@ -19,6 +21,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 Z95 = 1.959963984540054  # the 97.5th percentile of the standard normal distribution
 _TAIL_PROBABILITY = 0.025  # on each side of a 95 % interval
+_FEW_ROWS = 10  # with fewer events or survivors, an interval on the log scale is too narrow
 _SIGNIFICANT_SDS = 5.0  # standard deviations of noise that the rows at risk must exceed
 
 
@@ -194,8 +197,19 @@ class LifeTable:
             if noise_sd == 0 and cumulative_hazard <= NO_ROWS:
                 # Greenwood's variance is 0 before the first event, so take the exact binomial limit.
                 low = float(_TAIL_PROBABILITY ** (1 / at_risk))
+            elif noise_sd == 0 and min(counts[: event_cell + 1].sum(), survivors) < _FEW_ROWS:
+                low = min(low, _find_wilson_limit(survival, log_variance=(margin / Z95) ** 2))
             if points:  # noise must not let the curve rise
                 survival = min(survival, points[-1].survival)
             # If `survival` was just lowered, the interval must still contain it.
             points.append(SurvivalPoint(time, survival, min(low, survival), high, float(at_risk)))
         return points
+
+
+def _find_wilson_limit(survival: float, log_variance: float) -> float:
+    """Return Wilson's lower limit for the uncensored sample that would give log S the same variance."""
+    rows = (1 - survival) / (survival * log_variance)
+    survivors = Estimate(value=rows * survival, error=0)
+    events = Estimate(value=rows * (1 - survival), error=0)
+    share = estimate_share(survivors, events)
+    return 0.0 if share is None else share.ends[0]

@@ -5,7 +5,7 @@ import pytest
 from scipy.stats import binomtest
 
 from benchmarks.tables.draft_warnings import fit
-from benchmarks.tables.ragged_coverage import make_life_table, measure_curves
+from benchmarks.tables.ragged_coverage import make_life_table, measure_curves, measure_few_events
 from fedbucket.learners.regression.curves import CurveLearner
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.model import RegressionModel
@@ -53,6 +53,17 @@ def test_survival_is_uncertain_before_the_first_event():
     first = estimate(fit_curve(np.linspace(400, 3000, 48), 1500)).curves[0]
     assert first.survival == 1
     assert first.low == pytest.approx(binomtest(48, 48).proportion_ci().low)
+
+
+def test_few_events_get_wilsons_lower_limit():
+    first = estimate(fit_curve(np.r_[100.0, 200.0, np.linspace(400, 3000, 46)], 1500)).curves[0]
+    assert first.low == pytest.approx(binomtest(46, 48).proportion_ci(method="wilson").low, rel=1e-4)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("events", [4, 7])
+def test_a_band_covers_the_truth_with_few_events(events):
+    assert measure_few_events(50, events, runs=500) >= 0.95
 
 
 def test_a_sparse_input_is_not_said_to_be_constant():

@@ -61,6 +61,8 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
         bands = "pointwise confidence intervals from Greenwood's formula, taking a person's rows as independent"
     else:
         bands = "pointwise confidence intervals from Greenwood's formula"
+    if not is_private:
+        bands += ", widened to a binomial lower limit where events or survivors were few"
     return (
         f"We estimated unadjusted survival without {describe_outcome(table, names)} by the life-table method"
         f"{grouping}, in {len(survival.grid)} intervals up to {end}, with {bands}."
