@@ -138,7 +138,9 @@ class InputCheck:
             counts = Counter({repr(name): self._counts[name, kind] for name in names})
             if counts:
                 columns = join_first_few([name for name, _ in counts.most_common()], most=3)
-                phrases.append(f"up to {percent(max(counts.values()) / self.rows)} are {words} in {columns}")
+                phrases.append(
+                    f"up to {percent(max(counts.values()) / self.rows)} of the values are {words} in {columns}"
+                )
         if not phrases:
             return []
         return [f"Within the model's tolerance, {'; '.join(phrases)}"]

@@ -5,6 +5,7 @@ that remains if secure aggregation fails. μ is the privacy cost in Gaussian dif
 """
 
 import math
+import re
 from typing import NamedTuple
 
 from fedbucket.protocol.masking.numbers import count_honest_clients
@@ -28,6 +29,12 @@ def format_promised_epsilon(settings: FederationSettings) -> str | None:
         return None
     fallback_clause = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
     return f"ε = {guarantee.epsilon:g} ({guarantee.in_words}){fallback_clause}"
+
+
+def omit_repeated_unit(statement: str) -> str:
+    """Shorten a stored statement for display: the second ε needs no unit and δ if they are those of the first."""
+    repeated = r"(?P<unit> \(unit: [^)]+\))(?P<fallback>; if secure aggregation fails, ε = \S+)(?P=unit)"
+    return re.sub(repeated, r"\g<unit>\g<fallback>", statement)
 
 
 def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:

@@ -170,8 +170,8 @@ def _answer_for_own_rows(run: RunFacts, name: str) -> Answer:
     means = average_sites(run, name)
     num_better = sum(gain.gain > 0 for gain in gains.values())
     after = (
-        f" with the federated model: its mean {label(name)} was {metric(name, means['federated'])}, against "
-        f"{_describe_local_baseline(name, means)}."
+        f" with the federated model: its mean {label(name)}, weighted by rows, was "
+        f"{metric(name, means['federated'])}, against {_describe_local_baseline(name, means)}."
     )
     return Answer("On their own held-out rows, ", f"{num_better} of {len(gains)} sites did better", after)
 

@@ -93,3 +93,4 @@ def test_predict_warns_only_of_a_change(folder, tmp_path, column, factor, every)
     printed = cli("predict", folder / "run", tmp_path / "new.csv").stderr
     assert re.findall(r"warning: '(\w+)'", printed) == ([] if factor == 1 else [column])
     assert printed.count("Within the model's tolerance") == 1
+    assert printed.count("δ = ") == 1

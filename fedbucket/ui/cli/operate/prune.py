@@ -120,7 +120,9 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
     heartbeats = [info for consortium in consortiums for info in list_old_heartbeats(store, consortium)]
     if not updates_by_round and not heartbeats:
         if name:
-            click.echo(f"nothing to remove: no closed round before model {max(before, 0)} has updates that can be pruned")
+            click.echo(
+                f"nothing to remove: no closed round before model {max(before, 0)} has updates that can be pruned"
+            )
         else:
             click.echo("nothing to remove: no party has more than its newest heartbeat")
         return

@@ -18,6 +18,7 @@ from fedbucket.learners.prediction.site_format import complete_declaration, find
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.promise import omit_repeated_unit
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import read_client_for
@@ -185,7 +186,7 @@ def _print_file(path: Path) -> None:
 def _report(model: TableModel, check: InputCheck, out: Path | None) -> None:
     noun = "row" if check.rows == 1 else "rows"
     headline = f"scored {check.rows} {noun}"
-    privacy = model.privacy
+    privacy = omit_repeated_unit(model.privacy)
     if out:
         headline += f" into {out}"
     else:

@@ -78,9 +78,9 @@ def _describe_ending(recorded: Recorded) -> str:
     if has_ended_early or has_failed(run):
         rounds = recorded.fields.rounds or 0
         return f"{run.name} {describe_run_end(rounds, str(run.finished))}"
-    elapsed = f" in {duration(run.seconds)}" if run.seconds else ""
+    elapsed = f"; the rounds took {duration(run.seconds)}" if run.seconds else ""
     sites = count(len(run.clients), "site")
-    return f"Finished {run.name}{elapsed}: {sites}, {_describe_size(recorded)}"
+    return f"Finished {run.name}: {sites}, {_describe_size(recorded)}{elapsed}"
 
 
 def _describe_size(recorded: Recorded) -> str:
