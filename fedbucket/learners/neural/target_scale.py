@@ -8,7 +8,7 @@ Moving its bias to the targets' mean, once, trains it as if they were centred.
 from collections.abc import Sequence, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, TypeAlias, cast
 
 import torch
 from torch import Tensor, nn
@@ -21,7 +21,7 @@ from fedbucket.learners.neural.metrics.risks import find_scores
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
-OutputLayer = nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
+OutputLayer: TypeAlias = nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
 
 _MAX_EXAMPLES = 256
 

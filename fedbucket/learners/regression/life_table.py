@@ -198,7 +198,7 @@ class LifeTable:
                 # Greenwood's variance is 0 before the first event, so take the exact binomial limit.
                 low = float(_TAIL_PROBABILITY ** (1 / at_risk))
             elif noise_sd == 0 and min(counts[: event_cell + 1].sum(), survivors) < _FEW_ROWS:
-                low = min(low, _find_wilson_limit(survival, log_variance=(margin / Z95) ** 2))
+                low = min(low, _find_wilson_limit(survival, log_variance=float(margin / Z95) ** 2))
             if points:  # noise must not let the curve rise
                 survival = min(survival, points[-1].survival)
             # If `survival` was just lowered, the interval must still contain it.
