@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 from pathlib import Path
 
 import click
@@ -328,3 +329,15 @@ def test_input_with_one_level_is_ignored_and_excludes_no_row(cli, options):
     checked = json.loads(cli("check", "study/clients/site0.toml", "--json"))
     site_row_count = (frame["site"] == 0).sum()
     assert checked["usable_rows"] == site_row_count
+
+
+@pytest.mark.lengthy
+def test_curves_alone_say_up_to_when_events_are_counted(cli):
+    frame = pool(simulate_sites("survival"))
+    new(cli, frame, *SURVIVAL, "--input", "", "--no-privacy")
+    settings = Path("study/federation.toml")
+    settings.write_text(re.sub(r"grid = \[[^]]*\]", "grid = [1, 2]", settings.read_text()))
+    events = int(frame["y"][frame["years"] <= 2].sum())
+    printed = " ".join(cli(*RUN).split())
+    assert f"{events:,} had y = 1 by years = 2." in printed
+    assert "At risk in interval" in printed

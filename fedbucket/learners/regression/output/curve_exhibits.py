@@ -133,7 +133,7 @@ class Curves:
         else:
             head = [self.names.label(self.survival.time)]
         for group in self.groups:
-            head += [f"{self.name_group(group)}\n% event-free ({CI})", "At risk\nin the interval"]
+            head += [f"{self.name_group(group)}\n% event-free ({CI})", "At risk in interval"]
 
         rows = []
         for time in self._list_times():

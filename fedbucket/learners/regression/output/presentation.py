@@ -27,7 +27,7 @@ from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.learner import study_of
 from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.settings import Category, FederationSettings, Table
-from fedbucket.wording import capitalize_first, series
+from fedbucket.wording import capitalize_first, format_compact, series
 
 # The title for each `table.family`. A survival study has no family.
 _TITLES = {"binomial": "Odds ratios", "poisson": "Rate ratios", "gaussian": "Linear regression", None: "Survival"}
@@ -106,6 +106,8 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
         text += f"; {outcome} adds up to {cases}"
     else:
         text += f"; {cases} had {outcome}"
+    if table.survival and table.has_only_curves:  # the curves count no later event
+        text += f" by {names.phrase(table.survival.time)} = {format_compact(table.survival.grid[-1])}"
     if names.settings.protects_persons:
         text += ", with each person divided equally among their rows, and incomplete rows not counted"
     yield f"{text}."

@@ -271,4 +271,6 @@ def _require_inputs(field: str, names: Sequence[str], columns: Collection[str], 
                 reason = f"it {ignored[name]}"
             else:
                 reason = "no such column is in every table"
+            if field == "group":
+                raise RequestError(field, f"{name!r} cannot group the curves: {reason}. Choose another column, or none")
             raise RequestError(field, f"{name!r} cannot be an input: {reason}")
