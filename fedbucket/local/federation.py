@@ -27,6 +27,7 @@ from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.local.delivery import MAX_ATTEMPTS, Delivery, Queue
 from fedbucket.local.disk_limit import DiskLimit
 from fedbucket.local.doubtful_columns import record_doubtful_columns
+from fedbucket.local.emulators.run_folder import EmulatedRun
 from fedbucket.local.executor import Executor, JobResult, cores, wait_for_any
 from fedbucket.local.notifying_store import NotifyingStore
 from fedbucket.local.preflight import check_clients
@@ -121,9 +122,12 @@ class LocalFederation:
                 self._resume(init, newest)
             self._progress.start(newest or 0)
         except DifferentContent as error:
+            if EmulatedRun(self._run.path).is_emulated:
+                earlier = "an emulated run"
+            else:
+                earlier = f"a run with {describe_differences(self._store, settings)}"
             raise RunStopped(
-                f"{self._run.path} holds a run with {describe_differences(self._store, settings)}; "
-                "choose another folder with --out, or remove that one"
+                f"{self._run.path} holds {earlier}; choose another folder with --out, or remove that one"
             ) from error
 
     def _start(self, init: bytes | None) -> None:

@@ -20,6 +20,11 @@ class EmulatedRun(RunFolder):
     """A run whose clients were deployed as in a cloud."""
 
     @property
+    def is_emulated(self) -> bool:
+        """Whether an emulated run has written this folder."""
+        return (self.path / _MARKER_FILE).exists()
+
+    @property
     def logs(self) -> Path:
         """The folder with each party's log."""
         return self.path / "logs"
@@ -58,7 +63,7 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
     run_paths = [run.path / name for name in _SUBFOLDERS]
     run_paths += [run.logs, run.client_files, run.environment_file, run.dead_letters, run.rounds, *run.results]
     existing = [path for path in run_paths if path.exists()]
-    if existing and not (run.path / _MARKER_FILE).exists():
+    if existing and not run.is_emulated:
         raise RunStopped(f"{existing[0]} is not from an emulated run: choose another folder with --out")
     run.path.mkdir(parents=True, exist_ok=True)
     with lock_run(run):

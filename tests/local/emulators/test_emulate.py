@@ -182,6 +182,7 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     )
     assert personalized["metrics"]["federated"]["auc"] == pytest.approx(scored)
     assert " 0 bad" in run_successfully("verify", tmp_path / "runs/study")
+    assert "holds an emulated run" in " ".join(run("run", settings, "--out", emulated.path).stderr.split())
     assert [path for path in scratch.rglob("*") if path.is_file()] == []
 
 
