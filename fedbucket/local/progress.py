@@ -96,12 +96,12 @@ class Progress:
         self.note(notice.line)
 
     def step(self, stage: str, done: int, total: int) -> None:
-        """Show the progress of a stage after the rounds. Without a terminal, print only the stage's first step."""
+        """Show the progress of a stage after the rounds. Without a terminal, print only the stage's name."""
         if self._is_terminal:
             self._draw(f"{stage}: {done}/{total}")
         elif stage not in self._logged_stages:
             self._logged_stages.add(stage)
-            self._write(f"{stage}: {done}/{total}\n")
+            self._write(f"{stage} …\n")
 
     def note(self, text: str) -> None:
         """Print a permanent line, in place of the live line."""

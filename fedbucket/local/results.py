@@ -61,8 +61,8 @@ _TEST_SET = ""  # the common test set's name in a comparison; held-out sets are 
 _TEMPLATE_SPLIT = "made-up rows; each hospital "  # how `fedbucket new` starts the description
 _TEMPLATE_TEST_SET = Notice(
     "data-remark",
-    "The test set is described as the template's made-up rows.",
-    remedy='With your own data, replace or remove "test" and "split" in local.toml.',
+    "According to local.toml, the test set has the template's made-up rows.",
+    remedy='With your own data, replace or remove "test" and "split" there.',
 )
 _UNTUNED_BASELINES = Notice("task-remark", "The baseline models are not tuned, and may overfit. Yours may do better.")
 

@@ -243,7 +243,7 @@ def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
         _, target_sd = model.target_moments
         large_effect = _LARGE_SITE_EFFECT * target_sd
     sentence = "The predictions are for the average site."
-    remedy = "Choose yours with --client or at_site."
+    remedy = "Choose yours with --client, or with at_site in Python."
     estimates = read_fitted_sites(state)
     for site, effect in model.site_effects.items():
         threshold = max(large_effect, _SIGNIFICANT_SITE_EFFECT * estimates[site].standard_error)

@@ -330,7 +330,7 @@ class TableModel:
 def reword_commands(text: str) -> str:
     """Reword a message for Python users, by replacing commands and flags with the equivalent methods."""
     text = text.replace("`fedbucket client personalize`", "`model.personalize(…)`")
-    return text.replace("--client or at_site", "at_site")
+    return text.replace("--client, or with at_site in Python", "at_site")
 
 
 @renamed_arguments(how="site_option")

@@ -241,7 +241,10 @@ def _describe_personalizing_harm(run: RunFacts, name: str) -> Iterator[str]:
     means = average_sites(replace(run, by_client=clients), name)
     if means["federated"] - means["personalized"] >= _LARGE_SCORE_DROP:
         personalized = metric(name, means["personalized"])
-        yield f"Personalising lowered the mean {label(name)} on the sites' own rows to {personalized}."
+        yield (
+            f"Personalising lowered the mean {label(name)} to {personalized} in a trial at each site, so prefer the "
+            "federated model."
+        )
 
 
 def _describe_personalizing(run: RunFacts, name: str, losers: list[str]) -> str:

@@ -134,7 +134,8 @@ def _describe_exact_training(settings: FederationSettings, weights: Weights) -> 
 def _describe_inputs(settings: FederationSettings, weights: Weights) -> str:
     search = plan_scale_search(settings, weights)
     if search is not None:
-        return f"up to {search.rounds_left} of the rounds fit Standardize to {count(len(search.queue), 'column')}"
+        columns = count(len(search.queue), "column or channel", "columns or channels")
+        return f"Standardize learns the scale of {columns} in up to {search.rounds_left} of the rounds"
     if list_standardize_layers(weights):
         return "Standardize keeps its centres and scales"
     return "if they have their own units, start the model with fedbucket.Standardize, or scale by public constants"

@@ -37,7 +37,7 @@ _CONSOLE_WORDING = {
     r"it follows from --\w+": "it follows from the form",
     r"add --set ": "add the setting ",
     r"created with (--no-site-effects|`new --no-site-effects`)": "without site effects",
-    r" Choose yours with --client or at_site\.": "",
+    r" Choose yours with --client, or with at_site in Python\.": "",
 }
 # Matches the HTML that must stay as it is, or else a command or a setting between backticks.
 _QUOTED_CODE = re.compile(
