@@ -25,7 +25,8 @@ def stop(*_arguments: object, **_more: object) -> None:
 def error_in(words: list[str]) -> str:
     """Return the error that `az` reports for these arguments, or an empty string if they are valid."""
     # Every command accepts this option, but some look it up while parsing, which needs a login.
-    if "--subscription" in words:
+    # `account set` has its own, required option of that name.
+    if "--subscription" in words and words[:2] != ["account", "set"]:
         index = words.index("--subscription")
         words = words[:index] + words[index + 2 :]
     cli = get_default_cli()
