@@ -170,7 +170,7 @@ def _answer_for_own_rows(run: RunFacts, name: str) -> Answer:
     means = average_sites(run, name)
     num_better = sum(gain.gain > 0 for gain in gains.values())
     after = (
-        f" with the federated model: its mean {label(name)}, weighted by rows, was "
+        f" with the federated model: its row-weighted mean {label(name)} was "
         f"{metric(name, means['federated'])}, against {_describe_local_baseline(name, means)}."
     )
     return Answer("On their own held-out rows, ", f"{num_better} of {len(gains)} sites did better", after)
