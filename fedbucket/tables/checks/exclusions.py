@@ -25,7 +25,7 @@ _MIN_SHARE_DIFFERENCE = 0.1  # the smallest difference between two outcomes' sha
 _SIGNIFICANT_Z = 3.3  # standard errors: one false alarm in a thousand tables
 _MIN_LOST_ROWS = 3  # an outcome must lose this many rows; with fewer, the normal approximation gives false alarms
 _MIN_CAUSE_SHARE = 0.1  # a warning names each column whose unusable cells exceed this share of the left-out rows
-_REMEDY = "Correct these cells, add an unlisted category to its column's levels, or choose other columns."
+_REMEDY = "Correct these cells, extend the column's levels, or choose other columns."
 
 
 def warn_of_many_exclusions(
