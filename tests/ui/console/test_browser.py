@@ -16,7 +16,7 @@ from tests.support.ui.hospitals import Hospitals
 
 pytestmark = pytest.mark.lengthy
 _MAX_TAB_PRESSES = 60
-_MAX_WORDS_IN_VIEW = 150
+_MAX_WORDS_IN_VIEW = 160  # depends on the installed fonts: narrower ones bring a further line into view
 _WORDS_ON_UNKNOWN_ORIGIN = 22  # the note that the privacy of the initial weights is unknown
 SCREEN = {"width": 1280, "height": 800}
 # A script that returns the visible words above the window's lower edge. A word has at least one letter or digit.
