@@ -48,7 +48,7 @@ def adapt_output_layer(
     if not isinstance(first.targets, Tensor) or not first.targets.is_floating_point():
         return None
     layer = find_output_layer(task, module, dataset, device)
-    if type(layer) is not nn.Linear:
+    if layer is None or type(layer) is not nn.Linear:
         return None
 
     examples = len(cast(Sized, dataset))
