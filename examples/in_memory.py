@@ -24,7 +24,7 @@ from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.rounds import Client
-from fedbucket.learners.neural.assessment.baseline import train_to_convergence
+from fedbucket.learners.neural.baselines.convergence import train_to_convergence
 from fedbucket.learners.neural.checks.examples import training_data
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.local_training import LocalTraining

@@ -29,7 +29,7 @@ from torch.utils.data import TensorDataset
 from benchmarks.printing import publish
 from examples.in_memory import run
 from examples.prepare import Data, hold_out, write_data
-from fedbucket.learners.neural.assessment.baseline import train_to_convergence
+from fedbucket.learners.neural.baselines.convergence import train_to_convergence
 from fedbucket.learners.neural.task import Task, load_task
 from fedbucket.learners.neural.training import evaluate
 from fedbucket.learners.neural.weights import load_into

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, Dataset
 from benchmarks.aggregation.memory import peak_mib
 from benchmarks.printing import publish
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
-from fedbucket.learners.neural.assessment.scoring import score
+from fedbucket.learners.neural.metrics.scoring import score
 from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd
 from fedbucket.learners.neural.privacy.private_training import private_rows
 from fedbucket.learners.neural.task import task_of

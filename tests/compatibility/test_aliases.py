@@ -189,6 +189,22 @@ def test_a_submodule_follows_its_own_alias():
     assert consortium is records
 
 
+@pytest.mark.lengthy
+def test_a_module_that_became_a_package_keeps_its_functions():
+    from fedbucket.learners.neural.personalization import adaptation, find_persons, personalize_module
+
+    assert personalize_module is adaptation.personalize_module
+    assert find_persons is adaptation.find_persons
+
+
+@pytest.mark.lengthy
+def test_a_dissolved_package_keeps_its_submodules():
+    from fedbucket.learners.neural.assessment import baseline, personalization
+
+    assert baseline.__name__ == "fedbucket.learners.neural.baselines.convergence"
+    assert personalization.__name__ == "fedbucket.learners.neural.personalization.adaptation"
+
+
 def test_a_pickle_finds_a_class_at_its_released_path():
     pickled_class = b"cfedbucket.exchange.errors\nSettingsError\n."  # "c" is pickle's opcode for an import
     assert pickle.loads(pickled_class) is errors.SettingsError  # noqa: S301

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.assessment.evaluation import evaluate
-from fedbucket.learners.neural.assessment.personalization import personalize_module
+from fedbucket.learners.neural.metrics.evaluation import evaluate
+from fedbucket.learners.neural.personalization.adaptation import personalize_module
 from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.neural.weights import arrays_of
 from fedbucket.learners.personalization import UNCHANGED, choose_candidate, split_folds

@@ -11,8 +11,8 @@ import torch
 from scipy.stats import ttest_1samp
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.assessment.scoring import score
 from fedbucket.learners.neural.metrics.all_scores import score_constant
+from fedbucket.learners.neural.metrics.scoring import score
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import Scores, average, gains, has_known_direction, is_error
 from tests.support.neural.task_file import task

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tomllib
 from functools import cache
+from itertools import combinations
 
 import pytest
 from packaging.requirements import Requirement
@@ -154,6 +155,21 @@ def test_only_its_own_folder_imports_a_kind_of_model() -> None:
         if folder in KIND_FOLDERS and is_outside and package_of(entry.path) not in UNINSTALLED:
             outside_imports.add((entry.path, folder))
     assert outside_imports == set(FOR_ONE_KIND.items())
+
+
+NEURAL = "fedbucket.learners.neural"
+
+
+@pytest.mark.parametrize(("lower", "higher"), list(combinations(["metrics", "baselines", "personalization"], 2)))
+def test_neural_subpackage_does_not_import_a_later_one(lower, higher):
+    """The package's docstring gives this order. Lazy and indirect imports count too."""
+    modules = graph(lazy=True)
+    imported = set()
+    for module in modules:
+        if module.startswith(f"{NEURAL}.{lower}."):
+            imported |= transitive_imports(module, modules)
+    assert f"{NEURAL}.task" in imported
+    assert [module for module in imported if module.startswith(f"{NEURAL}.{higher}")] == []
 
 
 def test_every_table_model_has_a_kind() -> None:

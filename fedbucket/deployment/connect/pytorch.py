@@ -26,7 +26,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.weights import layout
 
 if TYPE_CHECKING:
-    from fedbucket.learners.neural.assessment.joining import LocalOnly
+    from fedbucket.learners.neural.joining import LocalOnly
     from fedbucket.learners.neural.script_model import InitialModel, ScriptModel
 
 
@@ -199,7 +199,7 @@ def compare_sites(functions: Functions, data: Mapping[str, Any], classes: Sequen
 
 def plan_local_only(examples: Any, initial: bytes, settings: FederationSettings, seconds: Any) -> "LocalOnly":
     """Return how `Connection.evaluate` trains a local-only model from the global model `initial`."""
-    from fedbucket.learners.neural.assessment.joining import LocalOnly
+    from fedbucket.learners.neural.joining import LocalOnly
 
     if not isinstance(seconds, Real) or not float(seconds) > 0:
         raise TaskError(f"client.evaluate(): expected a positive number as `seconds`, got {seconds!r}")

@@ -19,7 +19,6 @@ from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import task_file
-from fedbucket.learners.neural.assessment.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.checks.data_checks import describe_mismatch
 from fedbucket.learners.neural.checks.examples import NoExamples, list_data_warnings
 from fedbucket.learners.neural.checks.model_checks import check_custom_training_allowed, check_declared_rows
@@ -30,6 +29,7 @@ from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.preparation.model_comparison import ModelComparison
 from fedbucket.learners.neural.private_score.site_scorer import SiteScorer
 from fedbucket.learners.neural.round_training import RoundTrainer
+from fedbucket.learners.neural.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.site_data import SiteData
 from fedbucket.learners.neural.task import Load, Task, load_task, take_first
 from fedbucket.learners.ranks import Ranks

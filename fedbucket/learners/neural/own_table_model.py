@@ -16,8 +16,8 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.files import private_scratch
-from fedbucket.learners.neural.assessment.evaluation import run_batches
 from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.risks import find_risk_scale, find_scores, select_risk_outputs
 from fedbucket.learners.neural.task import Task, load_task
 from fedbucket.learners.neural.weights import load_into

@@ -19,21 +19,21 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.device import check_device
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
-from fedbucket.learners.neural.assessment.evaluation import mean_loss
-from fedbucket.learners.neural.assessment.faulty_examples import find_faulty_examples, warn_of_faulty_examples
-from fedbucket.learners.neural.assessment.joining import LocalOnly, evaluate_joining
-from fedbucket.learners.neural.assessment.personalization import OUT_OF_TIME, adapt_module
 from fedbucket.learners.neural.checks.input_checks import loads_without_own_code, note_large_inputs, note_large_targets
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.data.script_data import measure_output_widths, to_dataset
+from fedbucket.learners.neural.faulty_examples import find_faulty_examples, warn_of_faulty_examples
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.joining import LocalOnly, evaluate_joining
 from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.known_classes import count_known_classes
 from fedbucket.learners.neural.local_training import LocalTraining
+from fedbucket.learners.neural.metrics.evaluation import mean_loss
 from fedbucket.learners.neural.metrics.example_loss import with_loss_per_example
 from fedbucket.learners.neural.metrics.held_out import measure_held_out, require_suitable_loss
 from fedbucket.learners.neural.module_copies import UnsharedBuilder, copy_module
+from fedbucket.learners.neural.personalization.adaptation import OUT_OF_TIME, adapt_module
 from fedbucket.learners.neural.preparation.model_comparison import ModelComparison
 from fedbucket.learners.neural.private_score.own_scores import join_scores
 from fedbucket.learners.neural.private_score.site_scorer import SCORED_SPLIT

@@ -19,14 +19,11 @@ from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.accumulation import limit_micro_batch
-from fedbucket.learners.neural.assessment.baseline import (
+from fedbucket.learners.neural.baselines.convergence import (
     TimeLimit,
     baseline_training_settings,
     train_to_convergence,
 )
-from fedbucket.learners.neural.assessment.evaluation import evaluate_checked, predictions
-from fedbucket.learners.neural.assessment.personalization import find_persons, personalize_module
-from fedbucket.learners.neural.assessment.scoring import score, score_output
 from fedbucket.learners.neural.baselines.rival_steps import RivalSetup
 from fedbucket.learners.neural.baselines.rivals import train_rival
 from fedbucket.learners.neural.checks.examples import training_data
@@ -36,7 +33,10 @@ from fedbucket.learners.neural.checks.row_independence import POSITIONAL_SPLIT, 
 from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.metrics.all_scores import score_constant
 from fedbucket.learners.neural.metrics.constant import is_language_model
+from fedbucket.learners.neural.metrics.evaluation import evaluate_checked, predictions
+from fedbucket.learners.neural.metrics.scoring import score, score_output
 from fedbucket.learners.neural.model_building import bind_base
+from fedbucket.learners.neural.personalization.adaptation import find_persons, personalize_module
 from fedbucket.learners.neural.preparation.model_comparison import ModelComparison
 from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
 from fedbucket.learners.neural.privacy.gradient_norms import measure_gradient_norms

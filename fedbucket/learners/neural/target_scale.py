@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
-from fedbucket.learners.neural.assessment.evaluation import run_batches
 from fedbucket.learners.neural.data.collation import collate_examples
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.risks import find_scores
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError

@@ -13,10 +13,10 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
 
-from fedbucket.learners.neural.assessment.scoring import score
 from fedbucket.learners.neural.checks.round_time import RoundTimer
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.metrics.all_scores import score_constant
+from fedbucket.learners.neural.metrics.scoring import score
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows

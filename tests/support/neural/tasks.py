@@ -8,9 +8,9 @@ import torch
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.learners.neural.assessment.evaluation import evaluate
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.local_training import LocalTraining
+from fedbucket.learners.neural.metrics.evaluation import evaluate
 from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.protocol.weights import layout

@@ -1,1 +1,1 @@
-"""Tuned training without privacy, for the local-only and pooled models."""
+"""Training without privacy, for the local-only and pooled models."""

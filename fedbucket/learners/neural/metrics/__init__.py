@@ -1,1 +1,1 @@
-"""The loss and the metrics of a script's model, which are chosen from its outputs and targets."""
+"""Evaluate a model: its predictions, its loss, and the metrics that suit its outputs and targets."""

@@ -7,15 +7,15 @@ from typing import Any
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.assessment.evaluation import evaluate, predictions
-from fedbucket.learners.neural.assessment.scoring import score_replaced_output
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.metrics.constant import fit_constant, name_constant
+from fedbucket.learners.neural.metrics.evaluation import evaluate, predictions
 from fedbucket.learners.neural.metrics.measures import (
     compute_measures,
     score_measures,
     total_batches,
 )
+from fedbucket.learners.neural.metrics.scoring import score_replaced_output
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.protocol.errors import TaskError

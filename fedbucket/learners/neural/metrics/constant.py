@@ -13,11 +13,11 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.assessment.evaluation import run_batches
 from fedbucket.learners.neural.data.classes import IGNORED
 from fedbucket.learners.neural.data.collation import Batch, load_batches
 from fedbucket.learners.neural.data.structures import count_rows, list_tensors, map_tensors, mark_row_lists, to_device
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.measures import Constant, align_labels, align_tokens
 from fedbucket.learners.neural.metrics.risks import find_scores, with_scores
 from fedbucket.learners.neural.task import Task

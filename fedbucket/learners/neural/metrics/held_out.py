@@ -7,10 +7,10 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import Dataset, Subset
 
-from fedbucket.learners.neural.assessment.evaluation import run_batches
 from fedbucket.learners.neural.data.layouts import list_layouts
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.metrics.constant import fit_constant
+from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.example_loss import with_loss_per_example
 from fedbucket.learners.neural.metrics.measures import compute_measures, total_batches, warn_of_event_count
 from fedbucket.learners.neural.task import Task

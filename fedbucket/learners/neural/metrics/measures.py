@@ -17,8 +17,6 @@ from torch.nn import Module
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.learners.evaluation.table_metrics import auc
-from fedbucket.learners.neural.assessment.evaluation import run_batches
-from fedbucket.learners.neural.assessment.scoring import assign_jackknife_groups
 from fedbucket.learners.neural.data.classes import (
     IGNORED,
     align_classes,
@@ -38,9 +36,11 @@ from fedbucket.learners.neural.metrics.calibration import (
     warn_of_class_counts,
     warn_of_risks,
 )
+from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.labels import Labels, measure_labels, read_labels, warn_of_label_counts
 from fedbucket.learners.neural.metrics.regression import ErrorSums, measure_errors, sum_errors
 from fedbucket.learners.neural.metrics.risks import find_risk_scale, rank_by_risk, select_risk_outputs
+from fedbucket.learners.neural.metrics.scoring import assign_jackknife_groups
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import PERPLEXITY, RATIO, Scores
 from fedbucket.protocol.errors import TaskError

@@ -17,10 +17,8 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.aliases import renamed_arguments
-from fedbucket.learners.neural.assessment.evaluation import require_non_empty_split
 from fedbucket.learners.neural.data.collation import stacks_private_rows
 from fedbucket.learners.neural.data.layouts import list_layouts
-from fedbucket.learners.neural.data.row_loading import lazy_rows, stack_examples
 from fedbucket.learners.neural.data.structures import (
     RowGroup,
     as_batch,
@@ -31,12 +29,14 @@ from fedbucket.learners.neural.data.structures import (
     to_device,
 )
 from fedbucket.learners.neural.generators import describe_numpy_and_python, keep_generators
+from fedbucket.learners.neural.metrics.evaluation import require_non_empty_split
 from fedbucket.learners.neural.per_example.failing_slots import run_without_failures
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, draw_key
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
 from fedbucket.learners.neural.per_example.layer_hooks import Taps, call_with_parameters, per_example_mode
 from fedbucket.learners.neural.per_example.micro_batch import is_large_output
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
+from fedbucket.learners.neural.per_example.row_loading import lazy_rows, stack_examples
 from fedbucket.learners.neural.per_example.slots import (
     DEFAULT_MICRO_BATCH,
     PADDING_SLOT,

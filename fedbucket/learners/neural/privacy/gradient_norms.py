@@ -10,13 +10,13 @@ from torch.utils.data import Dataset
 
 from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.neural.data.collation import tensors_of_task
-from fedbucket.learners.neural.data.row_loading import lazy_rows
 from fedbucket.learners.neural.data.structures import select_rows, to_device
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, measure_norm
 from fedbucket.learners.neural.per_example.model_state import LoadBase
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser
+from fedbucket.learners.neural.per_example.row_loading import lazy_rows
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.protocol.errors import TaskError

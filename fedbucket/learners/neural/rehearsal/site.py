@@ -13,7 +13,6 @@ from torch.utils.data import Dataset
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.learners.kind import Functions
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.neural.assessment.personalization import OUT_OF_TIME, warn_of_no_personalization
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.kind import NeuralKind
 from fedbucket.learners.neural.metrics.all_scores import score_best_constant, score_module
@@ -24,6 +23,7 @@ from fedbucket.learners.neural.metrics.measures import (
     total_batches,
     warn_of_event_count,
 )
+from fedbucket.learners.neural.personalization.adaptation import OUT_OF_TIME, warn_of_no_personalization
 from fedbucket.learners.neural.site import NeuralSite
 from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.learners.personalization import Personalized

@@ -14,11 +14,11 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset, TensorDataset
 
-from fedbucket.learners.neural.assessment.evaluation import evaluate, predictions
-from fedbucket.learners.neural.assessment.scoring import score
 from fedbucket.learners.neural.data.collation import collate_examples, compute_loss
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.metrics.all_scores import score_constant
+from fedbucket.learners.neural.metrics.evaluation import evaluate, predictions
+from fedbucket.learners.neural.metrics.scoring import score
 from fedbucket.learners.neural.training import count_correct
 from fedbucket.protocol.errors import SettingsError, TaskError
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, train_rounds, trainer

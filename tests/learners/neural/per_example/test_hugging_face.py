@@ -5,7 +5,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from fedbucket.learners.neural.assessment.evaluation import evaluate
+from fedbucket.learners.neural.metrics.evaluation import evaluate
 from tests.support.neural.clipped import clipped_gradient_sum, reference_clipped_sum
 from tests.support.neural.tasks import final_metrics, make_task, study
 

@@ -13,7 +13,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.learners.neural.assessment.baseline import ADAM, TimeLimit, train_to_convergence
+from fedbucket.learners.neural.baselines.convergence import ADAM, TimeLimit, train_to_convergence
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.peft.peft_export import save_adapter
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms

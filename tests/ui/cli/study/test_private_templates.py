@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.client.privacy.step_noise import find_step_noise
-from fedbucket.learners.neural.assessment.baseline import baseline_training_settings
+from fedbucket.learners.neural.baselines.convergence import baseline_training_settings
 from fedbucket.learners.neural.privacy.gradient_norms import measure_gradient_norms
 from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd
 from fedbucket.learners.neural.task import load_task

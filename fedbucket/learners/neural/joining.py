@@ -7,13 +7,13 @@ from typing import Any
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.assessment.baseline import baseline_training_settings
-from fedbucket.learners.neural.assessment.personalization import OUT_OF_TIME, adapt_module, warn_of_no_personalization
+from fedbucket.learners.neural.baselines.convergence import baseline_training_settings
 from fedbucket.learners.neural.baselines.rival_steps import RivalSetup
 from fedbucket.learners.neural.baselines.rivals import train_rival
 from fedbucket.learners.neural.metrics.all_scores import score_best_constant, score_module
 from fedbucket.learners.neural.metrics.example_loss import with_loss_per_example
 from fedbucket.learners.neural.metrics.held_out import measure_held_out
+from fedbucket.learners.neural.personalization.adaptation import OUT_OF_TIME, adapt_module, warn_of_no_personalization
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import add_tied_names, load_into
 from fedbucket.learners.results.baseline_checks import describe_failure, warn_of_failure, warn_of_time_limit

@@ -14,10 +14,10 @@ from torch import Tensor
 from torch.nn import Module, functional
 from torch.utils.data import Dataset, Subset
 
-from fedbucket.learners.neural.assessment.evaluation import run_batches
-from fedbucket.learners.neural.assessment.faulty_examples import NOT_FINITE, require_valid_batch
 from fedbucket.learners.neural.baselines.folds import Fold
 from fedbucket.learners.neural.data.structures import to_device
+from fedbucket.learners.neural.faulty_examples import NOT_FINITE, require_valid_batch
+from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.risks import find_scores
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import OutOfTime, TaskError

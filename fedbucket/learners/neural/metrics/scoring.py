@@ -15,16 +15,16 @@ import torch
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.assessment.evaluation import (
+from fedbucket.learners.neural.data.classes import IGNORED
+from fedbucket.learners.neural.data.collation import load_batches
+from fedbucket.learners.neural.data.structures import count_rows, join_rows, map_tensors, select_rows
+from fedbucket.learners.neural.metrics.evaluation import (
     MetricCounts,
     metrics_of_tally,
     predictions,
     run_batches,
     tally_split,
 )
-from fedbucket.learners.neural.data.classes import IGNORED
-from fedbucket.learners.neural.data.collation import load_batches
-from fedbucket.learners.neural.data.structures import count_rows, join_rows, map_tensors, select_rows
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import Scores
 from fedbucket.protocol.errors import TaskError

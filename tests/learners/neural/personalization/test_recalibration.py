@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.assessment.personalization import adapt_module
-from fedbucket.learners.neural.assessment.recalibration import recalibrate
+from fedbucket.learners.neural.personalization.adaptation import adapt_module
+from fedbucket.learners.neural.personalization.recalibration import recalibrate
 from fedbucket.learners.neural.task import task_of
 
 

@@ -8,7 +8,7 @@ import safetensors.torch
 import torch
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.assessment.baseline import train_to_convergence
+from fedbucket.learners.neural.baselines.convergence import train_to_convergence
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.settings import TrainSettings

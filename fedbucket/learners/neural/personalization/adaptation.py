@@ -15,13 +15,13 @@ from torch.nn import Module
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.learners.neural.assessment.fine_tuning import fine_tune
-from fedbucket.learners.neural.assessment.recalibration import recalibrate
 from fedbucket.learners.neural.baselines.folds import Fold
 from fedbucket.learners.neural.baselines.rival_steps import USUAL_RATE, RivalSetup
 from fedbucket.learners.neural.baselines.rivals import is_large_model
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.metrics.measures import compute_measures, total_batches
+from fedbucket.learners.neural.personalization.fine_tuning import fine_tune
+from fedbucket.learners.neural.personalization.recalibration import recalibrate
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.weights import arrays_of, load_into
 from fedbucket.learners.personalization import UNCHANGED, Indices, Personalized, split_folds

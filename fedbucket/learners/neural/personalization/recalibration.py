@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.assessment.evaluation import run_batches
 from fedbucket.learners.neural.data.collation import Batch
 from fedbucket.learners.neural.data.structures import call_model, to_device
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.metrics.constant import minimise
+from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.regression import find_regressed
 from fedbucket.learners.neural.metrics.risks import find_scores, with_scores
 from fedbucket.learners.neural.target_scale import OutputLayer, find_output_layer

@@ -14,10 +14,10 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.assessment.validation_error import FoldValidation
 from fedbucket.learners.neural.baselines.folds import Fold
 from fedbucket.learners.neural.baselines.rival_steps import AdamModel, Descent, RivalSetup, State
 from fedbucket.learners.neural.baselines.rivals import is_large_model
+from fedbucket.learners.neural.personalization.validation_error import FoldValidation
 from fedbucket.learners.neural.privacy.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.target_scale import find_output_layer
 from fedbucket.learners.neural.task import Task

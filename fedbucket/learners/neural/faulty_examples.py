@@ -9,9 +9,9 @@ from torch import Tensor
 from torch.nn import Module, functional
 from torch.utils.data import Subset
 
-from fedbucket.learners.neural.assessment.evaluation import run_batches
 from fedbucket.learners.neural.data.structures import list_tensors, to_device
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.risks import find_scores
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError

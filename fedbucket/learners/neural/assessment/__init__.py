@@ -1,1 +1,0 @@
-"""The quality of a PyTorch model: scores, baselines and personalization."""

@@ -1,0 +1,1 @@
+"""Adapt a trained model to one site, by recalibration and cross-validated fine-tuning."""
