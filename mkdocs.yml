@@ -101,11 +101,14 @@ nav:
       - docs/reference/files.md
       - docs/reference/prediction.md
       - docs/reference/tasks.md
+      - docs/reference/baselines.md
+      - docs/reference/personalizing.md
       - docs/reference/preparation-checks.md
       - docs/reference/consent.md
       - docs/reference/deployment.md
       - docs/reference/operations.md
       - docs/reference/upgrading.md
+      - docs/reference/early-versions.md
       - docs/reference/glossary.md
   - Specification:
       - docs/specification/architecture.md
