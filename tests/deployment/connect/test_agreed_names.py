@@ -209,7 +209,7 @@ def test_check_prints_rounded_figures_and_writes_nothing(tmp_path, capsys):
     files = set(tmp_path.rglob("*"))
     client.check(MODEL, (FRAME.assign(ward_b=np.where(LABELS, math.nan, 1234)), LABELS))
     output = " ".join(capsys.readouterr().out.split())
-    assert "'dose' 0.02 0.03 0.04 0 %" in output
+    assert "'dose' 0.02 0.03 0.04 ≤ 5 %" in output
     assert "'ward_b' 1000 1000 1000 30 %" in output
     assert "0 ('well'): 70 %, 1 ('ill'): 30 %" in output
     assert "ε does not cover" in output

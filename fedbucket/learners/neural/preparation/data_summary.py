@@ -51,7 +51,13 @@ def _format_quartiles(values: Values) -> list[str]:
 
 
 def _format_share(share: float) -> str:
-    return f"{10 * round(10 * share)} %"
+    """Round a share to a multiple of 10 %, but never so that a few values read as none, or most as all."""
+    percent = 10 * round(10 * share)
+    if percent == 0:
+        return "≤ 5 %"
+    if percent == 100 and share < 1:
+        return "≥ 95 %"
+    return f"{percent} %"
 
 
 def _holds_labels(values: Values, classes: int) -> bool:

@@ -133,7 +133,7 @@ def _summarise_examples(
     targets = name_columns(join_tables(target_tables), "target", {})
     notes += _note_gaps(inputs, targets, fills_gaps=standardizes(task))
     subject = "A random sample of this site's examples" if tried < len(dataset) else "This site's examples"
-    return [f"{subject}, rounded:", *summarise(inputs, targets, settings.train.classes)]
+    return [f"{subject}, rounded (shares to the nearest 10 %):", *summarise(inputs, targets, settings.train.classes)]
 
 
 def _note_gaps(inputs: Mapping[str, Values], targets: Mapping[str, Values], *, fills_gaps: bool) -> Iterator[str]:
