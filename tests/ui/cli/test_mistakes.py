@@ -347,9 +347,7 @@ def test_nan_input_names_the_client_and_column(clinic: Path, run_cli: RunCli) ->
         row[3] = ""
     (clinic / "data/hospital-b.csv").write_text("\n".join([header, first, *map(",".join, cells)]))
     output = run_cli("run", "clinic/federation.toml", status=4)
-    assert re.search(
-        r"hospital-b: the inputs of data\(\) hold NaN or infinity in \d+ of 1\d\d examples: .* column 3", output
-    )
+    assert re.search(r"hospital-b: the inputs hold NaN or infinity in \d+ of 1\d\d examples: .* column 3", output)
     first_line = "1 of 3 sites took no part in the model. hospital-b: rejected: non-finite"
     assert output.index(first_line) < output.index("Report runs/clinic")
     assert first_line in run_cli("status", "clinic", status=4)

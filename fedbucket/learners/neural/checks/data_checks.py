@@ -197,7 +197,7 @@ def describe_non_finite(tensors: tuple[Tensor, ...]) -> str | None:
             else:
                 count = int(is_invalid.sum())
             return (
-                f"the {name} of data() hold NaN or infinity in {count} of {len(tensor)} examples: first in example "
+                f"the {name} hold NaN or infinity in {count} of {len(tensor)} examples: first in example "
                 f"{example}{location}, counted from 0"
             )
     return None

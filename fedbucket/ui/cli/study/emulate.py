@@ -75,7 +75,7 @@ def command(
 
         run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
         with claim_folder(run, keep_earlier=True) as earlier_run_folder:
-            echo_lines([f"Emulating {folder.settings.name} in {_CLOUDS[cloud]}"])
+            echo_lines([f"Emulating {folder.settings.name} on this machine, as in {_CLOUDS[cloud]}"])
             echo_lines([_describe_exposure(folder.settings.is_external).line])
             if earlier_run_folder is not None:
                 echo_lines([f"The earlier run is now in {_format_path(earlier_run_folder)}"])
