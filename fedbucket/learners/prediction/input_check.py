@@ -143,7 +143,7 @@ class InputCheck:
                 )
         if not phrases:
             return []
-        return [f"Within the model's tolerance, {'; '.join(phrases)}"]
+        return [f"No more than expected after training: {'; '.join(phrases)}"]
 
     def _is_usual(self, name: str, kind: str) -> bool:
         if self.rows < _MIN_SUMMARISED_ROWS:

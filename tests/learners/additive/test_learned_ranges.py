@@ -92,5 +92,5 @@ def test_predict_warns_only_of_a_change(folder, tmp_path, column, factor, every)
     frame.to_csv(tmp_path / "new.csv", index=False)
     printed = cli("predict", folder / "run", tmp_path / "new.csv").stderr
     assert re.findall(r"warning: '(\w+)'", printed) == ([] if factor == 1 else [column])
-    assert printed.count("Within the model's tolerance") == 1
+    assert printed.count("No more than expected after training") == 1
     assert printed.count("δ = ") == 1
