@@ -90,6 +90,8 @@ WarningCode = Literal[
     "site-confounding",
     "narrow-intervals",
     "training-overlap",
+    "similar-examples",
+    "grouped-metrics",
     "not-converged",
     "unchecked-fit",
     "unknown-scales",

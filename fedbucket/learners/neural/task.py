@@ -35,7 +35,7 @@ from fedbucket.aliases import renamed_fields
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.data.classes import LABELS, align_classes, default_loss, tally_rows
 from fedbucket.learners.neural.data.hugging_face import call_on_output, is_data_collator, select_model_columns
-from fedbucket.learners.neural.data.structures import list_leaves
+from fedbucket.learners.neural.data.structures import is_list_of_dicts, list_leaves
 from fedbucket.learners.neural.keras_models import has_keras_layers, new_keras_session
 from fedbucket.learners.neural.standardize import find_standardize
 from fedbucket.learners.neural.tensor_digests import describe_unsupported
@@ -266,6 +266,11 @@ class Task:
         """
         if isinstance(example, Mapping) and LABELS in example:
             return dict(example), example[LABELS]
+        if not self.has_own_collate and is_list_of_dicts(example):
+            raise TaskError(
+                f"{self.path}: {call} gave a list of dicts as one example, such as several crops of a scan, expected a "
+                "tuple (input, target). Add a collate(examples) that stacks the dicts into a batch (inputs, targets)"
+            )
         if not isinstance(example, tuple | list) or len(example) != 2:
             raise self._make_pair_error(example, call)
         inputs, target = example

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedbucket.learners.neural.data.classes import LABELS
-from fedbucket.learners.neural.data.structures import list_leaves
+from fedbucket.learners.neural.data.structures import is_list_of_dicts, list_leaves
 
 _LABEL_COLUMN = "label"  # the data sets' usual name for what the models call "labels"
 _ENCODED_COLUMNS = frozenset({"input_ids", "input_features", "input_values", "pixel_values"})
@@ -89,6 +89,8 @@ def _arrange_elements(logits: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
 
 def select_model_columns(example: Any) -> Any:
     """Return a tokenised example without its text columns, and with "label" renamed as the models expect it."""
+    if is_list_of_dicts(example):
+        return example
     if type(example) in (tuple, list) and len(example) == 2 and isinstance(example[0], Mapping):
         inputs, target = example
         return _drop_text(inputs), target

@@ -85,6 +85,15 @@ def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
     return _map_parts(partial(mark_row_lists, rows), first, *others)
 
 
+def copy_row_marks(batch: Any, marked: Any) -> Any:
+    """Return `batch` with a `RowList` wherever `marked`, a batch with the same nesting, has one."""
+    if isinstance(marked, RowList):
+        return RowList(batch)
+    if isinstance(batch, list | tuple | Mapping) and len(batch) != len(marked):
+        return batch
+    return _map_parts(copy_row_marks, batch, marked)
+
+
 def _map_parts(function: Callable[..., Any], first: Any, *others: Any) -> Any:
     """Apply `function` to each entry of a container and its counterparts in `others`. A leaf is returned as it is."""
     if isinstance(first, Mapping):
@@ -125,6 +134,13 @@ def list_tensors(value: Any) -> list[Tensor]:
     return [leaf for leaf in list_leaves(value) if isinstance(leaf, Tensor)]
 
 
+def is_list_of_dicts(example: Any) -> bool:
+    """Return whether an example lists dicts with the same keys, such as the crops of a scan. That is never a pair."""
+    if not isinstance(example, list) or not all(isinstance(entry, Mapping) for entry in example):
+        return False
+    return len({frozenset(entry) for entry in example}) == 1
+
+
 def count_rows(batch: Any) -> int:
     """Return the length of a batch's first tensor or `RowList`; 0 if it has neither."""
     if isinstance(batch, Tensor):
@@ -139,6 +155,17 @@ def count_rows(batch: Any) -> int:
             if rows:
                 return rows
     return 0
+
+
+def list_row_shapes(batch: Any) -> tuple[torch.Size, ...]:
+    """Return the shape of a row in each tensor that `join_rows` would concatenate."""
+    if isinstance(batch, Tensor):
+        return (batch.shape[1:],)
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    if isinstance(batch, RowList) or not isinstance(batch, tuple | list):
+        return ()
+    return tuple(shape for part in batch for shape in list_row_shapes(part))
 
 
 def describe_layout(value: Any, skip: int = 0) -> Hashable:
