@@ -1,4 +1,4 @@
-"""Measure the coverage of the calibration slope's interval, and of the scores of a rescaled model.
+"""Measure the coverage of the calibration slope's interval.
 
     python -m benchmarks.tables.slope_coverage --runs 200 --json OUT
 
@@ -16,11 +16,9 @@ import numpy as np
 from numpy.random import Generator
 
 from benchmarks.printing import publish
-from fedbucket.learners.additive.rescaling import rescale_counts
-from fedbucket.learners.evaluation.calibration_line import CalibrationLine, fit_calibration_line, warn_of_slope
+from fedbucket.learners.evaluation.calibration_line import fit_calibration_line, warn_of_slope
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_bins import expit
-from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts, RiskSums, read_risk_counts
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.protocol.sums import Total
@@ -53,13 +51,12 @@ def count_risks(predicted: Floats, outcomes: Floats, noise_sd: float, random: Ge
 
 
 def measure_design(shape: str, slope: float, rows: int, noise_sd: float, runs: int) -> dict[str, Any]:
-    """Return the shares of the runs with a slope, a warning and a rescaling, and the coverage of each interval."""
+    """Return the shares of the runs with a slope and with a warning, and the coverage of the slope's interval."""
     random = np.random.default_rng(0)
     population = SHAPES[shape](random, _POPULATION)
     centre = population.mean()
-    hits: dict[str, list[bool]] = {"slope": [], "log_loss": [], "predicted_over_observed": []}
+    hits = []
     warned = 0
-    rescaled = 0
     for _ in range(runs):
         logits = SHAPES[shape](random, rows)
         events = (random.random(rows) < expit(logits)).astype(float)
@@ -67,27 +64,14 @@ def measure_design(shape: str, slope: float, rows: int, noise_sd: float, runs: i
         line = fit_calibration_line(total)
         if line is None:
             continue
-        hits["slope"].append(_contains(line.slope, slope))
+        hits.append(_contains(line.slope, slope))
         warned += bool(warn_of_slope(total, remedy=""))
-        if noise_sd and line.slope.ends[0] > 1:
-            rescaled += 1
-            stated = evaluate_risks(rescale_counts(total, line)).metrics
-            exact = _score_exactly(line, centre + (population - centre) / slope, expit(population))
-            for name in exact.keys() & stated.keys():
-                hits[name].append(_contains(stated[name], exact[name]))
-    shares = {"given": len(hits["slope"]) / runs, "warned": warned / runs, "rescaled": rescaled / runs}
-    return shares | {"covered": {name: [sum(found), len(found)] for name, found in hits.items() if found}}
+    return {"given": len(hits) / runs, "warned": warned / runs, "covered": {"slope": [sum(hits), len(hits)]}}
 
 
 def _contains(estimate: Estimate, value: float) -> bool:
     low, high = estimate.ends
     return low <= value <= high
-
-
-def _score_exactly(line: CalibrationLine, predicted: Floats, true_risks: Floats) -> dict[str, float]:
-    logits = line.intercept + line.slope.value * predicted
-    losses = true_risks * np.logaddexp(0, -logits) + (1 - true_risks) * np.logaddexp(0, logits)
-    return {"log_loss": float(losses.mean()), "predicted_over_observed": float(expit(logits).sum() / true_risks.sum())}
 
 
 @click.command()

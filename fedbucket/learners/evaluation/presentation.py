@@ -135,7 +135,8 @@ def describe_rescaling(slope: Estimate) -> str:
     return (
         "The fitted risks were too flat, so the log-odds were rescaled by the calibration slope of "
         f"{format_ratio(slope, CI)}. The scores are those of the rescaled model. The slope comes from the same "
-        "held-out rows, which flatters the calibration and the log loss, but not the AUC."
+        "held-out rows, which flatters the calibration and the log loss, but not the AUC. Every input's effect was "
+        "stretched, also one that was not too flat, so differences between groups can be overstated."
     )
 
 

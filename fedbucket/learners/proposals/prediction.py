@@ -237,7 +237,6 @@ class PredictionRequest(ModelRequest):
         """Add the requested link, solver, section, pairs and site effects to `content`, and validate the table."""
         self._apply_link(content, schema)
         _choose_solver(content, scope.is_private)
-        _choose_rescaling(content, scope.is_private)
         choose_range_method(content, scope.is_private)
         section = self.section
         if section is not None:
@@ -274,12 +273,6 @@ def _choose_solver(content: dict[str, Any], is_private: bool) -> None:
     classes = content["columns"][content["target"]].get("levels", ())
     if is_private and content["model"] == DEFAULT_MODEL and len(classes) > 2:
         content.setdefault("solver", NEWEST_SOLVER)
-
-
-def _choose_rescaling(content: dict[str, Any], is_private: bool) -> None:
-    classes = content["columns"][content["target"]].get("levels", ())
-    if is_private and content["model"] == DEFAULT_MODEL and len(classes) == 2:
-        content.setdefault("rescale", True)
 
 
 def _check_takes_exposure(content: dict[str, Any]) -> None:

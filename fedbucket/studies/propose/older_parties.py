@@ -20,12 +20,6 @@ from fedbucket.protocol.versions import is_older
 from fedbucket.wording import series
 
 _EMPTY_LINES_VERSION = "0.8.0"
-_RESCALING_VERSION = "0.9.0"
-_NOT_RESCALED = Notice(
-    "proposed-setting",
-    "If the risks turn out too flat, the result will only warn of it, because a party's version is not known yet.",
-    remedy=f"If every party has fedbucket {_RESCALING_VERSION}, `--set table.rescale=true` corrects them instead.",
-)
 
 
 class OptionalFeature(NamedTuple):
@@ -156,28 +150,17 @@ def _are_all_known_to_have(needed_version: str, liveness: Liveness) -> bool:
 def choose_rescaling(
     settings: FederationSettings, liveness: Liveness, store: Store, chosen: Collection[str]
 ) -> tuple[FederationSettings, list[Notice]]:
-    """Let a study rescale its risks only if every party is known to be able to; return the settings and any notice.
-
-    The coordinator's own choice stays, and so does that of a study that is already published.
-    """
+    """Keep the `rescale` of a study that is already published, so that `start` can be repeated. There is no notice."""
     table = settings.table
-    if table is None or not table.can_rescale or not settings.uses_dp or "table.rescale" in chosen:
+    if table is None or not table.can_rescale or "table.rescale" in chosen:
         return settings, []
-    if "rescale" in table.model_fields_set and not table.rescale:  # the draft turns it off
-        return settings, []
-    rescales = _should_rescale(settings.name, liveness, store)
-    if rescales == table.rescale:
-        return settings, []
-    changed = settings.model_copy(update={"table": table.model_copy(update={"rescale": rescales})})
-    return changed, [] if rescales else [_NOT_RESCALED]
-
-
-def _should_rescale(study: str, liveness: Liveness, store: Store) -> bool:
     try:
-        published = read_settings(store, study).table
+        published = read_settings(store, settings.name).table
     except NotFound:
-        return _are_all_known_to_have(_RESCALING_VERSION, liveness)
-    return published is not None and published.rescale
+        return settings, []
+    if published is None or published.rescale == table.rescale:
+        return settings, []
+    return settings.model_copy(update={"table": table.model_copy(update={"rescale": published.rescale})}), []
 
 
 def adapt_to_older_parties(

@@ -1,4 +1,4 @@
-"""Risks that are too flat are rescaled in new studies, and warned of in others."""
+"""Risks that are too flat are warned of, and rescaled only if the settings ask for it."""
 
 from types import SimpleNamespace
 
@@ -15,17 +15,14 @@ from fedbucket.aggregator.inspection import verify
 from fedbucket.learners.additive import rescaling
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.calibration_line import fit_calibration_line, warn_of_slope
-from fedbucket.learners.statistics.estimates import plan_statistics_study
 from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.content.reader import read_result
 from fedbucket.reports.runs.table_models import read_bucket_model
-from fedbucket.studies.propose.older_parties import adapt_to_older_parties, choose_rescaling
+from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 from tests.support.data.tables import PATIENTS, TableFederation, fit, patients, schema, table_of, table_settings
 from tests.support.federations.sum_rounds import run_with_absences
-from tests.support.stores.buckets import Bucket, Clock
 from tests.support.studies.parties import DRAFT, Parties
 
 LEVELS = [f"level{number}" for number in range(60)]
@@ -69,6 +66,7 @@ def test_flat_risks_are_rescaled_and_scored_as_such(tmp_path):
     result = read_result(read_bucket(federation.parent_bucket, "study")[0])
     assert [notice.code for notice in result.notices] == ["rescaled"]
     assert "The scores are those of the rescaled model" in " ".join(result.methods)
+    assert "differences between groups can be overstated" in result.notices[0].line
     assert {verdict.verdict for verdict in verify(federation.parent_bucket, "study")} == {"good"}
 
 
@@ -140,40 +138,34 @@ def test_the_interval_covers_the_slope():
     assert covered >= 45
 
 
-@pytest.mark.parametrize(
-    ("options", "rescales"), [({}, True), ({"privacy": False}, False), ({"model": "logistic"}, False)]
-)
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_new_turns_it_on_where_it_applies(tmp_path, monkeypatch, options, rescales):
+def test_new_leaves_it_off(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    settings = fedbucket.new(simulate(3000, seed=0), sites=2, target="y", **options).settings
-    assert settings.table.rescale == rescales
-    assert not plan_statistics_study(settings, 1.0).settings.table.rescale
+    assert not fedbucket.new(simulate(3000, seed=0), sites=2, target="y").settings.table.rescale
 
 
-@pytest.mark.parametrize(("version", "codes"), [("0.9.0", []), ("0.8.0", ["old-party"]), (None, ["proposed-setting"])])
-def test_a_party_that_may_be_older_can_take_part(version, codes):
+def test_a_party_that_is_older_can_take_part():
     settings = table_settings(table=schema(PATIENTS, rescale=True, **NEW_METHODS))
-    liveness = Liveness("0.9.0", SimpleNamespace(version="0.9.0"), {"a": SimpleNamespace(version=version)})
+    liveness = Liveness("0.9.0", SimpleNamespace(version="0.9.0"), {"a": SimpleNamespace(version="0.8.0")})
     settings, notices = adapt_to_older_parties(settings, liveness, ())
-    settings, further_notices = choose_rescaling(settings, liveness, Bucket(Clock()), ())
-    assert [notice.code for notice in (*notices, *further_notices)] == codes
-    assert (required_version(settings) == "0.9.0") == (version == "0.9.0")
+    assert [notice.code for notice in notices] == ["old-party"]
+    assert not settings.table.rescale
 
 
 @pytest.mark.lengthy
-def test_start_turns_it_on_once_the_versions_are_known(tmp_path):
+def test_start_never_turns_it_on_and_keeps_a_published_value(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("basel")
     start = "start federation.toml --purpose Audit --name"
-    parties.parent(f"{start} early")
+    assert "rescal" not in parties.parent(f"{start} early")
     parties.parent(f"{start} chosen --set table.rescale=true")
     parties.parent("parent run --once")
     parties.run("basel", "client run client.toml --once")
     parties.parent(f"{start} late")
+    parties.parent(f"{start} chosen")
+    (tmp_path / "parent/federation.toml").write_text(DRAFT.replace("[table]", "[table]\nrescale = true"))
     parties.parent(f"{start} early")
-    (tmp_path / "parent/federation.toml").write_text(DRAFT.replace("[table]", "[table]\nrescale = false"))
-    parties.parent(f"{start} declined")
-    for name, rescales in {"early": False, "chosen": True, "late": True, "declined": False}.items():
+    parties.parent(f"{start} drafted")
+    for name, rescales in {"early": False, "chosen": True, "late": False, "drafted": True}.items():
         assert read_settings(parties.store, f"cardio.{name}").table.rescale == rescales
