@@ -1,7 +1,7 @@
 """Read a codebook that a person has typed: one row per column, with its name, type, levels, limits and unit."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,47 +9,57 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.tables.dictionaries import typed_values
 from fedbucket.tables.dictionaries.entries import Dictionary, Entry, build_dictionary
-from fedbucket.tables.dictionaries.sheets import Row, Sheet, find_sheet, heading_key
+from fedbucket.tables.dictionaries.scales import NEEDS_LIMITS, complete_scale, has_only_anchors
+from fedbucket.tables.dictionaries.sheets import Row, Sheet, find_sheet
+from fedbucket.tables.dictionaries.type_names import TYPES, match_type, match_type_name
 from fedbucket.tables.dictionaries.typed_values import Limits
+from fedbucket.tables.formats.normalising import parse_number
 from fedbucket.wording import join_first_few
 
 _HEADINGS = {
-    "name": ("variable name", "column name", "field name", "varname", "variable", "column", "field", "var", "name"),
-    "type": ("type", "data type", "datatype", "variable type", "column type", "field type", "kind"),
+    "name": (
+        *("variable name", "column name", "field name", "varname", "variable", "column", "field", "var", "name"),
+        *("var name", "col name", "colname", "variablename", "columnname", "fieldname", "attribute name"),
+        *("feature name", "element name", "data element name", "item name", "column or row name", "column header"),
+        *("column heading", "variable names", "column names", "name of variable", "variable code", "variable id"),
+        *("variables", "columns", "fields", "attribute", "feature", "data element", "data field", "header", "item"),
+    ),
+    "type": (
+        *("type", "data type", "datatype", "variable type", "column type", "field type", "kind", "class", "dtype"),
+        *("var type", "vartype", "col type", "value type", "attribute type", "feature type", "storage type"),
+        *("type of variable", "type of data", "variable class", "data class", "data types", "measurement level"),
+        *("level of measurement", "measurement scale", "measure", "data format", "format"),
+    ),
     "levels": (
         *("levels", "categories", "choices", "codes", "coding", "value labels", "values", "options"),
-        *("allowed values", "possible values", "permitted values", "valid values"),
+        *("allowed values", "possible values", "permitted values", "valid values", "permissible values"),
+        *("allowable values", "accepted values", "response options", "factor levels", "variable coding"),
+        *("value codes", "coded values", "values range", "range values"),
     ),
-    "limits": ("limits", "range", "valid range", "allowed range", "min max"),
-    "minimum": ("minimum", "min", "lower limit", "lower", "low"),
-    "maximum": ("maximum", "max", "upper limit", "upper", "high"),
-    "unit": ("unit", "units", "unit of measure", "unit of measurement"),
-    "label": ("label", "variable label", "title", "description"),
-    "missing": ("missing codes", "missing code", "missing values", "missing value", "missing value codes", "missing"),
+    "limits": ("limits", "range", "valid range", "allowed range", "min max", "value range", "range of values"),
+    "minimum": ("minimum", "min", "lower limit", "lower", "low", "min value", "minimum value"),
+    "maximum": ("maximum", "max", "upper limit", "upper", "high", "max value", "maximum value"),
+    "unit": ("unit", "units", "unit of measure", "unit of measurement", "measurement unit", "measurement units"),
+    "label": (
+        *("label", "variable label", "title", "description", "field label", "long name", "variable description"),
+        *("column description", "field description", "definition", "meaning"),
+    ),
+    "missing": ("missing codes", "missing code", "missing value codes", "missing value code", "missing data codes"),
+    "missing?": ("missing values", "missing value", "missing"),  # either codes, or a count of the empty cells
+    "missing count": ("missing count", "n missing"),
     "identifier": ("identifier", "identifying", "phi", "pii"),
     "required": ("required", "mandatory"),
     "ordered": ("ordered",),
 }
-_SPELLINGS = {
-    "number": "number|numeric|numerical|num|float|double|real|decimal|continuous|quantitative|amount|percent(age)?",
-    "integer": "integer|int|count|whole number|discrete|year",
-    "category": "category|categorical|cat|factor|nominal|enum|choice|coded?|radio|dropdown",
-    "ordered": "ordered( category| categorical| factor)?|ordinal",
-    "yes/no": "yes ?no|y n",
-    "boolean": "boolean|bool|binary|logical|flag|dichotomous|true ?false|0 1",
-    "date": "date|date ?time|timestamp",
-    "text": "text|free text|string|str|character|char|varchar|notes?|time",
-    "identifier": "identifier|id|key",
-    "person": "person( id| identifier)?",
-}
 _TWO_LEVELS = {"yes/no": ("no", "yes"), "boolean": ("0", "1")}  # the reader matches either with 0/1, y/n, true/false
-_TYPES = "number, integer, category, ordered, yes/no, date, text, identifier or person"
 _MAX_LISTED = 8
 _SEPARATE_LEVELS = "Separate levels by |, or put the list in quotation marks"
 _EMPTY_CELL = re.compile(r"[-–—.]*|n/?a", re.IGNORECASE)
 _YES = re.compile(r"y|yes|true|1|x|✓", re.IGNORECASE)
 _NO = re.compile(r"n|no|none|false|0", re.IGNORECASE)
-_ALLOWS_MISSING = re.compile(r"yes|no|y|n|none|true|false|blank|empty|.*%", re.IGNORECASE)  # a remark, and no code
+_ALLOWS_MISSING = re.compile(r"yes|no|y|n|none|true|false|blank|empty|.*%\)?", re.IGNORECASE)  # a remark, and no code
+_MAY_COUNT = re.compile(r"\d[\d.,']*( ?/ ?\d[\d,]*)?")  # such as 0, 1,200 or 12/500
+_USUAL_CODES = re.compile(r"(?:(?:9+|9+[78]|77+|88+)(?:[.,/]|$))+")
 _DATE_FIELDS = {"YYYY": "%Y", "MM": "%m", "DD": "%d"}
 _DATE_PATTERN = re.compile(r"(YYYY|MM|DD)[./-]?(MM|DD)[./-]?(YYYY|MM|DD)")
 
@@ -59,29 +69,81 @@ def find_codebook(path: Path) -> Sheet | None:
     return find_sheet(path, _HEADINGS, required=[{"name", "type"}, {"name", "levels"}])
 
 
+def refuse_incomplete_header(path: Path) -> None:
+    """Raise TaskError with the heading to add, if a file seems to be a codebook without its names or its types."""
+    if find_sheet(path, _HEADINGS, required=[{"name", role} for role in ("label", "unit", "limits", "minimum")]):
+        raise TaskError(f"{path}: expected each column's type: add the heading type, and below it {TYPES}")
+    if find_sheet(path, _HEADINGS, required=[{"type", role} for role in ("label", "levels", "unit")]):
+        raise TaskError(f"{path}: expected each column's name, as the data spell it: give those the heading name")
+
+
 def has_only_known_types(sheet: Sheet) -> bool:
     """Return whether every row names a type of column. A table of data with the headings name and type does not."""
     types = [row["type"] for row in sheet.rows if row["type"]]
-    return bool(types) and all(map(_match_type, types))
+    return bool(types) and all(map(match_type, types)) and any(map(match_type_name, types))
 
 
 def read_codebook(source: str, sheet: Sheet) -> Dictionary:
     """Return the dictionary in a codebook's rows; raises TaskError with the line of a mistake."""
     entries = []
     persons = []
-    for row in _join_continuations(source, sheet.rows):
+    has_decimal_commas = sheet.separator == ";"
+    rows = _join_continuations(source, sheet.rows)
+    is_unclear = "missing" not in sheet.roles
+    may_count = is_unclear and any(_is_unusual_code(row["missing?"]) for row in rows)
+    for row in rows:
+        if is_unclear:
+            row = replace(row, cells={**row.cells, "missing": row["missing?"]})
         try:
-            entries.append(_read_entry(row, has_decimal_commas=sheet.separator == ";"))
+            entries.append(_read_entry(row, has_decimal_commas))
+            if may_count:
+                _refuse_possible_count(row, has_decimal_commas)
         except ValueError as error:
             raise TaskError(f"{source}, line {row.line}: {row['name']!r}: {error}") from error
-        if _match_type(row["type"]) == "person":
+        if match_type(row["type"]) == "person":
             persons.append(row["name"])
     if len(persons) > 1:
         raise TaskError(f"{source}: expected one column of the type person, got {persons[0]!r} and {persons[1]!r}")
     dictionary = build_dictionary(source, entries, person=persons[0] if persons else None)
+    notices = [*dictionary.notices, *_warn_of_anchors(dictionary)]
     if sheet.unread:
-        return replace(dictionary, notices=(_warn_of_unread(source, sheet.unread),))
-    return dictionary
+        notices.append(_warn_of_unread(source, sheet.unread))
+    return replace(dictionary, notices=tuple(notices))
+
+
+def _is_unusual_code(cell: str) -> bool:
+    return _MAY_COUNT.fullmatch(cell) is not None and _USUAL_CODES.fullmatch(cell) is None
+
+
+def _refuse_possible_count(row: Row, has_decimal_commas: bool) -> None:
+    """Raise ValueError if the number under "missing" could be a value. As a code, a count would erase that value."""
+    if not _MAY_COUNT.fullmatch(row["missing"]):
+        return
+    entry = _read_entry(replace(row, cells={**row.cells, "missing": ""}), has_decimal_commas)
+    codes = typed_values.parse_missing_codes(row["missing"], has_decimal_commas)
+    if any(_may_be_value(entry, code) for code in codes):
+        raise ValueError(
+            f"is {row['missing']!r} a code for a missing value, or a count of missing values? Change the heading to "
+            "'missing codes' or to 'missing count'"
+        )
+
+
+def _may_be_value(entry: Entry, code: str) -> bool:
+    if entry.kind == "category":
+        level = entry.find_level(code)
+        is_flag = code in ("0", "1") and set(entry.levels) == set(_TWO_LEVELS["yes/no"])
+        return is_flag or (level is not None and not typed_values.means_no_value(entry.level_labels.get(level, "")))
+    number = parse_number(code)
+    is_below = entry.minimum is not None and number < entry.minimum
+    is_above = entry.maximum is not None and number > entry.maximum
+    return entry.kind == "number" and not (is_below or is_above or code in entry.missing_codes)
+
+
+def _warn_of_anchors(dictionary: Dictionary) -> Iterator[Notice]:
+    names = [repr(name) for name, entry in dictionary.usable.items() if has_only_anchors(entry)]
+    if names:
+        sentence = f"The codes of {join_first_few(names, _MAX_LISTED)} have gaps, whose values count as missing."
+        yield Notice("doubtful-column", sentence, remedy="If they label some points of a scale, give its limits.")
 
 
 def _warn_of_unread(source: str, headings: Sequence[str]) -> Notice:
@@ -110,13 +172,6 @@ def _join_continuations(source: str, rows: Sequence[Row]) -> list[Row]:
     return joined
 
 
-def _match_type(text: str) -> str | None:
-    """Return the key of `_SPELLINGS` for a type such as "Integer", "float64" or "date (DD.MM.YYYY)"."""
-    name, _, _ = text.partition("(")
-    key = re.sub(r"(?<=[a-z])\d+$", "", heading_key(name))
-    return next((type_ for type_, spellings in _SPELLINGS.items() if re.fullmatch(spellings, key)), None)
-
-
 def _read_entry(row: Row, has_decimal_commas: bool) -> Entry:
     if row.surplus:
         raise ValueError(f"expected no cell beyond the header, got {row.surplus[0]!r}. {_SEPARATE_LEVELS}")
@@ -125,6 +180,8 @@ def _read_entry(row: Row, has_decimal_commas: bool) -> Entry:
     entry = Entry(row["name"], "text", label=row["label"], is_required=_read_flag(row, "required"))
     if type_ in ("identifier", "person") or _read_flag(row, "identifier"):
         return replace(entry, kind="identifier")
+    if type_ is None and row["type"]:
+        return replace(entry, doubt=f"has the unknown type {row['type']!r}: write {TYPES}")
     if type_ is None:
         return replace(entry, reason="has no type")
     if not _ALLOWS_MISSING.fullmatch(row["missing"]):
@@ -134,8 +191,13 @@ def _read_entry(row: Row, has_decimal_commas: bool) -> Entry:
         return replace(entry, kind="date", date_format=_find_date_format(row))
     if type_ in ("number", "integer"):
         entry = replace(entry, kind="number", unit=row["unit"], is_integer=type_ == "integer")
-        return _read_number(entry, row, has_decimal_commas)
-    return _read_category(entry, row, type_, has_decimal_commas)
+        entry = _read_number(entry, row, has_decimal_commas)
+    else:
+        entry = _read_category(entry, row, type_, has_decimal_commas)
+    is_declared_category = bool(row["type"]) and type_ not in ("number", "integer") and not entry.is_ordered
+    if has_only_anchors(entry) and not is_declared_category:
+        return replace(entry, doubt=NEEDS_LIMITS)
+    return entry
 
 
 def _is_empty(cell: str) -> bool:
@@ -149,12 +211,9 @@ def _is_range(levels: str) -> bool:
 
 
 def _choose_type(row: Row) -> str | None:
-    """Return a row's type. Without one, its other cells decide; None if they are empty too."""
+    """Return a row's type. Without one, its other cells decide; None if it is unknown, or they are empty."""
     if row["type"]:
-        type_ = _match_type(row["type"])
-        if type_ is None:
-            raise ValueError(f"expected the type {_TYPES}, got {row['type']!r}")
-        return type_
+        return match_type(row["type"])
     if row["levels"] and not _is_range(row["levels"]):
         return "category"
     if any(row[role] for role in ("levels", "limits", "minimum", "maximum", "unit")):
@@ -216,12 +275,19 @@ def _read_category(entry: Entry, row: Row, type_: str, has_decimal_commas: bool)
     if len(levels) == 1:
         raise ValueError(f"expected two levels or more, got {row['levels']!r}. {_SEPARATE_LEVELS}")
     limits = _read_limits(row, has_decimal_commas)
+    unlabelled = [code for code, label in levels.items() if not label]
+    listed_limits = typed_values.find_limits(unlabelled[0]) if len(unlabelled) == 1 else None
+    points = typed_values.list_integers(listed_limits)
+    if points:  # as in "1-10; 1 = left; 10 = right"
+        del levels[unlabelled[0]]
+        levels = dict.fromkeys(points, "") | levels
     if not levels:
         levels = dict.fromkeys(_TWO_LEVELS.get(type_) or typed_values.list_integers(limits), "")
 
     is_ordered = type_ == "ordered" or _read_flag(row, "ordered")
     entry = replace(entry, kind="category", levels=tuple(levels), level_labels=levels, is_ordered=is_ordered)
-    return entry.without_levels([code for code, label in levels.items() if typed_values.means_missing(label)])
+    codes = [code for code, label in levels.items() if typed_values.means_missing(label)]
+    return complete_scale(entry.without_levels([*entry.missing_codes, *codes]), limits)
 
 
 def _find_date_format(row: Row) -> str | None:

@@ -1,7 +1,7 @@
 """A data dictionary in the one form that every reader returns. An *entry* describes one column."""
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
@@ -12,12 +12,14 @@ from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.fields import LARGEST
 from fedbucket.protocol.visible import is_visible
 from fedbucket.tables.formats.normalising import level_key, tidy_text
+from fedbucket.wording import join_first_few
 
 Kind = Literal["number", "category", "date", "text", "identifier"]
 
 FREE_TEXT = "is text without a list of levels"
 IDENTIFIER = "is marked as an identifier"
 LONGEST_LABEL = 100  # characters, as in the setting `label`
+_MAX_LISTED = 8
 
 
 @dataclass(frozen=True)
@@ -30,6 +32,7 @@ class Entry:
         minimum, maximum: the limits beyond which a number is impossible. They say nothing about typical values.
         missing_codes: the values that stand for a missing one.
         reason: why a study leaves the column out; None if it can be an input.
+        doubt: what the dictionary leaves unclear, with the remedy. The column is then left out, with a warning.
     """
 
     name: str
@@ -46,6 +49,7 @@ class Entry:
     missing_codes: tuple[str, ...] = ()
     date_format: str | None = None
     reason: str | None = None
+    doubt: str | None = None
 
     def find_level(self, text: str) -> str | None:
         """Return the level that `text` names, by its code or else by its label; None if there is none."""
@@ -123,7 +127,18 @@ def build_dictionary(source: str, entries: Sequence[Entry], person: str | None =
     for entry in tidy_entries:
         is_ambiguous = label_counts[entry.label] > 1  # results could not tell two columns with one label apart
         by_name[entry.name] = replace(entry, label=None) if is_ambiguous else entry
-    return Dictionary(source, by_name, person=tidy_text(person) if person else None)
+    return Dictionary(source, by_name, person=tidy_text(person) if person else None, notices=_warn_of_doubts(entries))
+
+
+def _warn_of_doubts(entries: Sequence[Entry]) -> tuple[Notice, ...]:
+    names_by_doubt = defaultdict(list)
+    for entry in entries:
+        if entry.doubt and entry.kind != "identifier":
+            names_by_doubt[entry.doubt].append(repr(entry.name))
+    return tuple(
+        Notice("doubtful-column", f"Left out: {join_first_few(names, _MAX_LISTED)}.", f"Such a column {doubt}.")
+        for doubt, names in names_by_doubt.items()
+    )
 
 
 def tidy_label(text: str | None, longest: int = LONGEST_LABEL) -> str | None:
@@ -151,6 +166,8 @@ def _tidy_entry(source: str, entry: Entry) -> Entry:
     ).without_levels(_tidy_codes(entry.missing_codes))
     if entry.kind == "identifier":
         return replace(entry, reason=entry.reason or IDENTIFIER)
+    if entry.doubt:
+        return replace(entry, reason=entry.doubt)
     if entry.kind == "text":
         return replace(entry, reason=entry.reason or FREE_TEXT)
     if entry.kind == "category" and len(entry.levels) < 2:

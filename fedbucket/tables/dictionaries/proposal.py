@@ -142,7 +142,6 @@ def propose_schema(
     entries = {target: outcome} | {name: entry for name, entry in dictionary.usable.items() if name != target}
     check_column_count(dictionary.source, len(entries))
     columns = {name: _describe_column(entry, dictionary.earlier) for name, entry in entries.items()}
-    columns[target].pop("missing", None)  # rows without a target are left out
     ignored = {name: entry.reason for name, entry in dictionary.entries.items() if entry.reason is not None}
     ignored.pop(dictionary.person or "", None)
     content = {
@@ -193,7 +192,7 @@ def _explain_event(outcome: Entry) -> Iterator[Notice]:
 
 
 def _describe_column(entry: Entry, earlier: Table | None) -> dict[str, Any]:
-    """Return a column's settings."""
+    """Return a column's settings. It gets no indicator of missing values, whose effect no row might support."""
     # The reader knows the usual markers, such as NA. Without the setting, older members can take part too.
     codes = [code for code in entry.missing_codes if level_key(code)]
     column: dict[str, Any] = {"label": entry.label, "missing_codes": codes}
@@ -206,8 +205,6 @@ def _describe_column(entry: Entry, earlier: Table | None) -> dict[str, Any]:
         column |= {"kind": "numeric", "unit": entry.unit}
         if entry.minimum is not None and entry.maximum is not None and entry.minimum < entry.maximum:
             column["plausible"] = [entry.minimum, entry.maximum]
-    if entry.kind != "category" and not entry.is_required:
-        column["missing"] = "column"
 
     agreed = earlier.columns.get(entry.name) if earlier else None
     if agreed is not None and agreed.kind == column["kind"]:

@@ -49,6 +49,8 @@ def read_dictionary(path: Path, resource: str | None = None) -> Dictionary:
         return redcap.read_redcap(source, fields)
     sheet = codebook.find_codebook(path) if content is None else None
     if sheet is None:
+        if content is None:
+            codebook.refuse_incomplete_header(path)
         advice = "A header alone does not give the types and levels, and rows of data belong after --from"
         raise TaskError(f"{source}: expected {_FORMATS}. {advice}")
     return codebook.read_codebook(source, sheet)

@@ -124,7 +124,7 @@ def _list_columns(entry: Entry, row: Row, field_type: str, validation: str) -> I
     elif field_type in ("calc", "slider"):
         yield _read_number(entry, row, field_type)
     elif field_type not in _TEXT_TYPES:
-        raise ValueError(f"expected one of REDCap's field types, such as text, radio or yesno, got {row['type']!r}")
+        yield replace(entry, doubt=f"has the unknown type {row['type']!r}: give one such as text, radio or yesno")
     elif field_type == "text" and validation.startswith(("int", "number", "float")):
         yield _read_number(entry, row, field_type)
     elif field_type == "text" and validation.startswith("date"):

@@ -4,6 +4,7 @@ import csv
 import io
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,7 +17,9 @@ from fedbucket.tables.formats.sources import detect_kind
 
 _SEPARATORS = ",;\t|"
 _MAX_TITLE_LINES = 20
+_LONGEST_CELL = 2**24  # characters; REDCap lists all choices of a field in one cell
 _MARKDOWN_RULE = re.compile(r"[\s:-]*|```\w*")
+_MARKED = re.compile(r"(`|\*\*)(?P<text>[^`*]+)\1")
 
 Line = tuple[int, list[str]]
 """The number of a row's first line, and its cells."""
@@ -46,6 +49,17 @@ class Sheet:
     unread: tuple[str, ...] = ()
 
 
+@contextmanager
+def _allow_long_cells() -> Iterator[None]:
+    """Raise the csv module's limit for a while. It holds for the whole process, and tables of data keep theirs."""
+    earlier_limit = csv.field_size_limit(_LONGEST_CELL)
+    try:
+        yield
+    finally:
+        csv.field_size_limit(earlier_limit)
+
+
+@_allow_long_cells()
 def find_sheet(path: Path, headings: Headings, required: Sequence[set[str]]) -> Sheet | None:
     """Return the table whose header has all roles of one of the `required` sets; None if the file has no such header.
 
@@ -100,11 +114,14 @@ def _split_lines(path: Path, text: str, separator: str) -> Iterator[Line]:
 
 def _locate_roles(header: Sequence[str], headings: Headings) -> dict[str, int]:
     keys = [heading_key(heading) for heading in header]
-    positions = {}
-    for role, spellings in headings.items():
-        spelling = next((spelling for spelling in spellings if spelling in keys), None)
-        if spelling is not None:
-            positions[role] = keys.index(spelling)
+    without_remarks = [heading_key(heading.partition("(")[0]) for heading in header]  # as in "Units (if any)"
+    positions: dict[str, int] = {}
+    for candidates in (keys, without_remarks):
+        for role, spellings in headings.items():
+            matches = (candidates.index(spelling) for spelling in spellings if spelling in candidates)
+            position = next((position for position in matches if position not in positions.values()), None)
+            if position is not None:
+                positions.setdefault(role, position)
     return positions
 
 
@@ -114,5 +131,11 @@ def _read_rows(lines: Iterator[Line], header: Sequence[str], positions: Mapping[
         is_empty = all(_MARKDOWN_RULE.fullmatch(cell) for cell in cells)
         if is_empty or cells == header:
             continue
-        by_role = {role: cells[position].strip() for role, position in positions.items() if position < len(cells)}
+        by_role = {role: _unmark(cells[position]) for role, position in positions.items() if position < len(cells)}
         yield Row(line, by_role, surplus=tuple(cell for cell in cells[width:] if cell.strip()))
+
+
+def _unmark(cell: str) -> str:
+    """Return a cell without Markdown's marks for code or bold text around it."""
+    match = _MARKED.fullmatch(cell.strip())
+    return match["text"] if match else cell.strip()

@@ -10,6 +10,7 @@ from pydantic.alias_generators import to_camel
 from fedbucket.protocol.documents import describe_problems
 from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.tables.dictionaries.entries import Dictionary, Entry, build_dictionary
+from fedbucket.tables.dictionaries.scales import complete_scale
 from fedbucket.tables.dictionaries.typed_values import parse_limit
 from fedbucket.tables.rows.parsing import BOOLEAN_BY_SPELLING
 from fedbucket.wording import join_first_few
@@ -115,7 +116,7 @@ def read_table_schema(source: str, content: Mapping[str, Any], resource: str | N
 
 def _find_schema(source: str, content: Mapping[str, Any], wanted: str | None) -> Any:
     resources = content.get("resources")
-    if isinstance(resources, list):
+    if isinstance(resources, list) and "fields" not in content:  # a schema may list files of examples
         tables = {str(item.get("name")): item for item in resources if isinstance(item, dict) and "schema" in item}
         if not tables:
             raise TaskError(f"{source}: expected a resource with a schema, got none")
@@ -145,14 +146,17 @@ def _read_field(field: _Field, schema: _Schema) -> Entry:
         pattern = field.format.removeprefix("fmt:")
         return replace(entry, kind="date", date_format=pattern if "%" in pattern else None)
     if field.type not in (*_NUMBER_TYPES, *_OTHER_TYPES):
-        raise ValueError(f"expected a type of the Table Schema, such as number or string, got {field.type!r}")
+        return replace(entry, doubt=f"has the unknown type {field.type!r}: give one such as number or string")
 
     limits = field.constraints
     values = limits.enum or field.categories  # an enum may admit only some of the categories
     if values:
         labels = {value.value: value.label for value in field.categories or () if value.value and value.label}
         levels = tuple(value.value or "" for value in values)
-        return replace(entry, kind="category", levels=levels, level_labels=labels, is_ordered=field.categories_ordered)
+        entry = replace(entry, kind="category", levels=levels, level_labels=labels, is_ordered=field.categories_ordered)
+        if field.type == "integer" and limits.minimum and limits.maximum and not limits.enum:
+            return complete_scale(entry, (parse_limit(limits.minimum), parse_limit(limits.maximum)))
+        return entry
     if field.type not in _NUMBER_TYPES:
         return entry
     minimum = limits.minimum or limits.exclusive_minimum

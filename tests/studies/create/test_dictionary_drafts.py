@@ -68,6 +68,12 @@ def test_made_up_rows_pass_the_check_of_every_kind(options, model):
     assert "made up" in command("check study/federation.toml")
 
 
+@pytest.mark.parametrize("options", ["", "--model logistic"])
+def test_no_effect_of_missing_values_is_assumed(options):
+    new(f"--target died {options}")
+    assert [name for name, column in read_draft()["table"]["columns"].items() if "missing" in column] == []
+
+
 @pytest.mark.slow
 def test_a_text_classifier_gets_made_up_texts():
     pytest.importorskip("transformers")

@@ -1,11 +1,13 @@
 """Each format of data dictionary gives the same kind of entries, and a mistake is named with its line."""
 
+import csv
 import json
 from typing import ClassVar
 
 import pytest
 
 from fedbucket.protocol.errors import FedbucketError, RequestError, TaskError
+from fedbucket.tables.dictionaries.proposal import find_entry
 from fedbucket.tables.dictionaries.reading import name_dictionary_format, read_dictionary
 from tests.support.data.dictionaries import CODEBOOK, REDCAP_HEADER, format_csv, format_stays, redcap_field
 from tests.support.data.workbooks import write_workbook
@@ -108,7 +110,8 @@ class TestCodebook:
     @pytest.mark.parametrize(
         ("text", "message"),
         [
-            ("name,type\nage,nmber\n", "line 2: 'age': expected the type"),
+            ("Variable,Definition\nage,Age at entry\n", "add the heading type"),
+            ("Spalte,Type,Description\nage,number,Age\n", "the heading name"),
             ("name,type,limits\n\nage,number,adults\n", "line 3: 'age': expected limits"),
             ("name,type,limits\nage,number,110-18\n", "lower limit first"),
             ("name,type,levels\nward,category,a,b,c\n", "Separate levels"),
@@ -125,6 +128,74 @@ class TestCodebook:
     def test_mistakes_are_named(self, read, text, message):
         with pytest.raises(TaskError, match=message):
             read(text)
+
+    @pytest.mark.parametrize(
+        ("kind", "names"),
+        [
+            ("number", "<dbl>|int64|UInt8|double precision|BIGINT|numeric(8,2)|F8.2|F3|Scale|byte|%9.0g|dbl+lbl"),
+            ("text", "chr|object|string[python]|character varying(20)|NVARCHAR2(5)|A20|str12|strL|%20s"),
+            ("date", "POSIXct|dttm|datetime64[ns, UTC]|timestamp with time zone|ADATE10|%td"),
+            ("category", "fct|lgl|bit|ord"),
+        ],
+    )
+    def test_types_as_programs_name_them(self, read, kind, names):
+        dictionary = read(format_csv([["Attribute", "Class (R)"], *enumerate(names.split("|"))]))
+        assert {entry.kind for entry in dictionary.entries.values()} == {kind}
+        assert not dictionary.notices
+
+    def test_a_column_of_unknown_type_is_left_out_unless_it_is_named(self, read):
+        dictionary = read("| Field | dtype |\n|--|--|\n| `shape` | geometry |\n| **age** | int |\n")
+        assert list(dictionary.usable) == ["age"]
+        (notice,) = dictionary.notices
+        assert "'shape'" in notice.line
+        assert notice.severity == "warning"
+        with pytest.raises(RequestError, match="unknown type 'geometry': write number"):
+            find_entry(dictionary, "inputs", "shape")
+
+    @pytest.mark.parametrize(
+        ("row", "levels"),
+        [
+            (["ordinal", "1 = left; 5 = right", "1 to 5"], "1 2 3 4 5"),
+            (["category", "-2 = bad; 0 = neither; 2 = good; 9 = refused", "-2 to 2"], "-2 -1 0 1 2 9"),
+            (["ordered", "1-4; 1 = low; 4 = high", ""], "1 2 3 4"),
+            (["ordered", "1 = low; 5 = high", "1 to 5", "", "3 = missing"], "1 2 4 5"),
+            (["category", "1 = red; 2 = blue; 9 = other", "1 to 9"], "1 2 9"),
+            (["category", "1 = yes; 5 = no", "1 to 5"], "1 5"),
+            (["ordered", "0 = cold; 100 = warm", "0 to 100"], ""),
+        ],
+    )
+    def test_a_scale_takes_its_points_from_its_limits(self, read, row, levels):
+        dictionary = read(format_csv([HEADER, ["x", *row]]))
+        assert list(dictionary.usable["x"].levels) == levels.split()
+        assert not dictionary.notices
+
+    @pytest.mark.parametrize("type_", ["ordinal", "integer", "", "category"])
+    def test_a_scale_without_limits_asks_for_them(self, read, type_):
+        dictionary = read(format_csv([HEADER, ["x", type_, "1 = left; 10 = right; 99 = refused"]]))
+        assert "give its limits" in dictionary.notices[0].line
+        assert ("x" in dictionary.usable) == (type_ == "category")
+
+    @pytest.mark.parametrize(
+        "rows", ["x,int,,0", "x,int,,0.0", "x,int,0-200,177", "x,yes/no,,0", "x,int,,9\ny,chr,,41"]
+    )
+    def test_a_possible_count_of_missing_values_is_asked_about(self, read, rows):
+        with pytest.raises(TaskError, match=r"line 2: 'x': .* 'missing codes' or to 'missing count'"):
+            read(f"name,type,limits,Missing Values\n{rows}\n")
+
+    @pytest.mark.parametrize(
+        ("heading", "row", "codes"),
+        [
+            ("missing codes", ",0", ("0",)),
+            ("missing count", ",0", ()),
+            ("missing", ",0 = not measured", ("0",)),
+            ("missing", "1-5,0", ("0",)),
+            ("missing", ",999", ("999",)),
+            ("missing", ",-1", ("-1",)),
+            ("missing", ",0 (0.0%)", ()),
+        ],
+    )
+    def test_clear_missing_codes_are_taken(self, read, heading, row, codes):
+        assert read(f"name,type,limits,{heading}\nx,int,{row}\n").entries["x"].missing_codes == codes
 
     def test_a_heading_that_is_not_read_is_named(self, read):
         (notice,) = read("name,type,mising,unit,NA codes,\nage,number,-99,years,-98,\n").notices
@@ -185,6 +256,13 @@ class TestRedcap:
         assert (sbp.unit, sbp.minimum, sbp.maximum, sbp.missing_codes) == ("mmHg", None, 3000, ("999",))
         assert (pain.unit, pain.minimum, pain.maximum) == (None, 0, 100)
 
+    def test_a_long_list_of_choices_is_read(self, read):
+        limit = csv.field_size_limit()
+        choices = " | ".join(f"{code}, {'x' * 90}{code}" for code in range(2000))
+        dictionary = read(format_csv([REDCAP_HEADER, redcap_field("drug", "dropdown", choices=choices)]))
+        assert len(dictionary.entries["drug"].levels) == 2000
+        assert csv.field_size_limit() == limit
+
     def test_the_apis_metadata_give_the_same(self, read, entries):
         names = [
             *("field_name", "form_name", "section_header", "field_type", "field_label"),
@@ -228,6 +306,15 @@ class TestTableSchema:
         assert entries["seen"].date_format == "%d/%m/%Y"
         assert entries["died"].level_labels == {"2": "false", "1": "true"}
         assert entries["smoker"].levels == ("false", "true")
+
+    def test_a_schema_may_list_examples(self, read):
+        schema = self.SCHEMA | {"resources": [{"path": "example.csv"}]}
+        assert "age" in read(json.dumps(schema), "schema.json").usable
+
+    def test_a_scale_takes_its_points_from_its_limits(self, read):
+        ends = [{"value": 1, "label": "left"}, {"value": 4, "label": "right"}]
+        field = {"name": "x", "type": "integer", "categories": ends, "constraints": {"minimum": 1, "maximum": 4}}
+        assert read(json.dumps({"fields": [field]}), "schema.json").entries["x"].levels == ("1", "2", "3", "4")
 
     def test_a_package_with_several_tables_needs_a_name(self, read):
         other = {"name": "other", "schema": {"fields": [{"name": "x", "type": "number"}]}}
