@@ -53,6 +53,7 @@ RELEASES = {
     "0.6.0": "e24ba2ce",
     "0.7.0": "af8bac87",
     "0.8.0": "40daf8ca",
+    "0.9.0": "987c6d0a",
 }
 # Groups of archives from `script_studies`. The settings of each group's first study are stored with their digest.
 SCRIPT_STUDIES = {

@@ -46,6 +46,7 @@ MODELS = {
     "validation-ranged": (("--target", "days", "--validate-column", "dose", "--no-secure-aggregation"), 1),
     "sparse": (("--target", "outcome", "--no-secure-aggregation"), 1),
     "empty-lines": (("--target", "outcome", "--no-secure-aggregation"), 1),
+    "rescaled": (("--target", "outcome", "--no-secure-aggregation"), 14),
 }
 # Per study: the options of `statistics`, and the round in which the unfinished run is killed.
 COUNTING = {
@@ -70,6 +71,8 @@ RELEASE_0_6 = ("glm-site-level", "validation-ranged")
 RELEASE_0_7 = ("sparse",)
 # "empty-lines" has `skip_empty_lines` and `typical_sizes`. In "rejoined", an earlier study used other persons' data.
 RELEASE_0_8 = ("empty-lines", "rejoined")
+# "dictionary" has `missing_codes`, and members that published their dictionaries. "rescaled" has stretched risks.
+RELEASE_0_9 = ("dictionary", "rescaled")
 # The studies that are recorded with each commit.
 STUDIES = {
     "d0f592f": EARLY_0_2,
@@ -80,8 +83,15 @@ STUDIES = {
     "e24ba2ce": RELEASE_0_6,
     "af8bac87": RELEASE_0_7,
     "40daf8ca": RELEASE_0_8,
+    "987c6d0a": RELEASE_0_9,
 }
-CONSORTIUMS = ("consortium", "named-table", "rejoined")
+CONSORTIUMS = ("consortium", "named-table", "rejoined", "dictionary")
+CODEBOOK = """name,type,levels,limits,unit,missing
+dose,number,,0 to 100,mg,-99
+route,category,injected | oral,,,
+days,number,,0 to 200,days,
+outcome,category,well | ill,,,
+"""
 SCORE = 'link = "logit"\nintercept = -2.6\n[coefficients]\ndose = 0.11\nroute = { oral = -0.8, injected = 0 }\n'
 NOTES = {"ill": "bleeding collapse acute fever", "well": "calm stable routine fine"}
 RUN = ("run", "study/federation.toml", "--out", "run", "--json")
@@ -155,7 +165,29 @@ def add_empty_lines():
         path.write_text(path.read_text() + ",,,\n" * 5)
 
 
+def add_missing_codes():
+    """Replace the doses below 10 by the codebook's missing code."""
+    Path("codebook.csv").write_text(CODEBOOK)
+    for site in (*SITES, "new"):
+        replace_in(Path(f"{site}.csv"), r"^\d,", "-99,")
+
+
+def write_many_levels():
+    """Replace the tables by ones with two inputs of 60 levels, whose private risks are too flat."""
+    random = np.random.default_rng(0)
+    effects = random.normal(0, 1.5, (2, 60))
+    for site in SITES:
+        drugs, wards = random.integers(60, size=(2, 2500))
+        is_ill = random.logistic(size=2500) < effects[0, drugs] + effects[1, wards]
+        records = zip(drugs, wards, np.where(is_ill, "ill", "well"), strict=True)
+        rows = [f"d{drug},w{ward},{outcome}\n" for drug, ward, outcome in records]
+        Path(f"{site}.csv").write_text("drug,ward,outcome\n" + "".join(rows))
+    Path("new.csv").write_text("drug,ward\nd1,w2\nd30,w7\nd59,w41\n")
+
+
 ADDED_COLUMNS = {
+    "dictionary": add_missing_codes,
+    "rescaled": write_many_levels,
     "encoder": add_notes,
     "glm-site-level": add_beds_and_codes,
     "sparse": make_doses_sparse,
@@ -185,7 +217,10 @@ def write_draft(name):
         replace_in(Path("a.csv"), r"^(1\d,.*,)\w+$", r"\1")  # blank the outcome where the dose is 10 to 19
     elif name.startswith("validation"):
         Path("score.toml").write_text(SCORE)
-    fedbucket("new", "study", *options, "--from", *(f"{site}.csv" for site in SITES))
+    source = ("--from", *(f"{site}.csv" for site in SITES))
+    if name == "dictionary":
+        source = ("--dictionary", "codebook.csv")
+    fedbucket("new", "study", *options, *source)
     adjust_draft(name)
 
 
@@ -204,6 +239,8 @@ def adjust_draft(name):
         *CONSORTIUMS,
     ):
         replace_in(Path("study/federation.toml"), r"^rounds = \d+", "rounds = 3")
+    if name == "rescaled":
+        replace_in(Path("study/federation.toml"), r"^rounds = \d+", "rounds = 15")
     if name == "pairs":  # with so few rows, "auto" would fit no pairs
         replace_in(Path("study/federation.toml"), r'^pairs = "auto"', "pairs = true")
     if name == "validation-ranged":
@@ -255,10 +292,14 @@ def rejoin_with_other_persons(fingerprint):
 
 
 def start_consortium_study(name):
-    fedbucket("invite", "study/federation.toml", "--parent", parent_url(), "--name", "grove")
+    confirmation = ["--yes"] if name == "dictionary" else []
+    fedbucket("invite", "study/federation.toml", "--parent", parent_url(), "--name", "grove", *confirmation)
     fingerprint = admit_sites(SITES)
     if name == "rejoined":
         fingerprint = rejoin_with_other_persons(fingerprint)
+    if name == "dictionary":
+        for site in SITES:
+            fedbucket("offer", f"{site}/client.toml", "--dictionary", "codebook.csv", "--yes")
     if name != "named-table":
         propose_and_approve(fingerprint)
         return
@@ -333,6 +374,10 @@ def read_results(name):
     for row in rows:
         predictions.append({column: number_or_text(cell) for column, cell in row.items()})
     results = {"predictions": predictions}
+    if name == "dictionary":
+        results["tables"] = json.loads(fedbucket("tables", "--parent", parent_url(), "--json"))
+    if name == "rescaled":
+        results["is_rescaled"] = load("run/model.safetensors").evaluation.rescaled_by is not None
     if name.startswith(("glm", "survival")):
         estimates = load("run/model.safetensors").estimates.model_dump(mode="json")
         results |= {key: estimates[key] for key in ("rows", "cases", "coefficients", "curves")}
