@@ -37,6 +37,7 @@ from fedbucket.tables.detect.file_section import toml_value
 from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.dictionaries.proposal import find_entry, find_level, tidy_columns
 from fedbucket.tables.rows.holdout import HELD_OUT, split_margin
+from fedbucket.tables.schema.persons import names_person
 from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.wording import make_id
 
@@ -157,8 +158,9 @@ def _choose_columns(dictionary: Dictionary, request: ModelRequest, scope: Scope,
         dictionary = dictionary.leave_out([dictionary.person], "identifies a person")
 
     require_no_formula("target", scope.target or "", dictionary.names)
-    named = find_referenced_columns(dictionary.names, request, scope) | find_variables(request, scope, dictionary.names)
-    dictionary = tidy_columns(dictionary, named)
+    variables = find_variables(request, scope, dictionary.names)
+    named = find_referenced_columns(dictionary.names, request, scope) | variables
+    dictionary = tidy_columns(dictionary, {name for name in named if name in variables or not names_person(name)})
     earlier = dictionary.earlier
     if earlier is not None and scope.target is None and not request.names_outcome:
         named.add(earlier.target)

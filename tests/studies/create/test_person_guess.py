@@ -8,6 +8,7 @@ import fedbucket
 from fedbucket.tables.checks.repeats import find_repeats
 from fedbucket.tables.schema.code_systems import names_code_system
 from tests.support.federations.connected import run_successfully
+from tests.support.studies.member_folders import run, text
 
 pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 
@@ -125,3 +126,31 @@ def test_an_estimator_still_finds_the_person():
 def test_a_review_takes_no_known_codes_for_persons(tmp_path, name, repeats):
     simulate(name).to_csv(tmp_path / "rows.csv", index=False)
     assert len(find_repeats(tmp_path / "rows.csv", person=None)) == repeats
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("options", [{}, {"model": "mlp"}, {"model": "statistics", "target": None}], ids=str)
+def test_a_list_of_inputs_does_not_overrule_a_persons_name(options):
+    study = propose(simulate("patient_id").assign(ward=[1, 2] * 600), inputs=["patient_id", "age", "ward"], **options)
+    assert study.settings.table.person == "patient_id"
+    assert "J1007" not in study.settings.to_bytes().decode()
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("term", ["patient_id", "log(patient_id)"])
+def test_a_regression_refuses_a_person_as_its_input(term):
+    with pytest.raises(fedbucket.FedbucketError, match="identifies a person"):
+        propose(simulate("patient_id"), model="glm", inputs=[term, "age"])
+
+
+def test_a_dictionary_refuses_a_person_as_an_input(tmp_path):
+    (tmp_path / "codebook.csv").write_text("name,type\npatient_id,integer\nage,number\ndied,yes/no\n")
+    options = ("--target", "died", "--input", "patient_id", "--input", "age")
+    result = run("new", tmp_path / "study", "--dictionary", tmp_path / "codebook.csv", *options)
+    assert "'patient_id' cannot be used: it is an identifier" in text(result)
+
+
+@pytest.mark.lengthy
+def test_a_category_overrules_a_persons_name():
+    study = propose(simulate("patient_id"), inputs=["patient_id", "age"], categories=["patient_id"])
+    assert len(study.settings.table.columns["patient_id"].levels) == 40

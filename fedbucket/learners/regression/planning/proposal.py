@@ -56,6 +56,7 @@ from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.inclusion import parse_criteria
 from fedbucket.tables.schema.codes import find_most_frequent_level, find_numeric_codes
 from fedbucket.tables.schema.column_options import split_level
+from fedbucket.tables.schema.persons import names_person
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts, propose
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import count
@@ -124,8 +125,9 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
     def list_variables(self, names: Collection[str]) -> list[str | None]:
         request = self.matched_with(names)
         factors = [factor for pair in request.interactions for factor in pair.split(":")]
-        terms = [*request.inputs, request.main_input or "", *factors]
-        columns = [source_column(term, names) for term in terms]
+        listed = [source_column(term, names) for term in (*request.inputs, *factors)]
+        columns = [name for name in listed if not names_person(name)]
+        columns.append(source_column(request.main_input or "", names))
         columns += [split_level(reference, names)[0] for reference in request.references]
         return [*columns, request.group, request.time, request.exposure]
 
@@ -289,7 +291,8 @@ def propose_regression(
     proposal = propose(sites, event_column or target, DEFAULT_MODEL, person, categories)
     content = _adapt_files(sites, proposal.table, request, levels)
     ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
-    table, unused = specify_table(content, ignored, request, include)
+    person_reason = {proposal.table.person: "identifies a person: leave it out"} if proposal.table.person else {}
+    table, unused = specify_table(content, ignored | person_reason, request, include)
     table = with_event(table, event_level)
     if request.private and table.range_rounds:
         table = table.model_copy(update={"range_method": NEWEST_RANGE_METHOD})
