@@ -33,6 +33,7 @@ from fedbucket.protocol.privacy.statement import NOT_NOISED
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table
 from fedbucket.protocol.weights.file import open_weights
 from fedbucket.protocol.weights.layout import Layout, layout_of
+from fedbucket.studies.approve.declared_size import describe_size_below_card, describe_size_below_rows
 from fedbucket.studies.check.preflight import Outcome, Preflight, run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_counts
 from fedbucket.studies.check.table_findings import TableFindings
@@ -60,7 +61,7 @@ class LocalChecks:
     Attributes:
         task_problem: why the deployment cannot run the study's task; None if it can.
         data: "unreadable" if the reviewer cannot read the data, and "unchecked" if the study has no schema, is
-            trained outside fedbucket, or needs a table that the member lacks.
+            trained outside fedbucket, needs a table that the member lacks, or declares less than its card.
         details: further findings about the data. They have no noise, so they are left off the approval sheet.
         preflight: the outcome of trying the task on the data; None if the study trains no task.
         notices: the problems and the warnings, the problems first.
@@ -95,12 +96,12 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         return LocalChecks(task_problem=None, data="unchecked", notices=notices, weights=_count_noised(settings, model))
     task_path = _find_local_task(member, folder, settings)
     table_name = find_table_name(member.client.settings, settings)
-    if table_name is None:  # the review reports a missing table as a refusal
+    if table_name is None or describe_size_below_card(member, settings):  # the review reports either as a refusal
         return LocalChecks(task_problem=_check_task(member, folder, settings), data="unchecked")
     client = member.client.settings.with_table(table_name)
 
     with private_scratch(choose_download_scratch(client)) as cache:
-        checks = _check_data(client, folder, settings, task_path, cache)
+        checks = _check_data(member, client, folder, settings, task_path, cache)
         preflight = _try_task(client, folder, settings, task_path, cache, checks.data)
         notices = list(checks.notices)
         if checks.data in {"fits", "unchecked"}:
@@ -199,7 +200,12 @@ def _check_task(member: Member, folder: Path, settings: FederationSettings) -> s
 
 
 def _check_data(
-    client: ClientSettings, folder: Path, settings: FederationSettings, task_path: Path | None, cache: Path
+    member: Member,
+    client: ClientSettings,
+    folder: Path,
+    settings: FederationSettings,
+    task_path: Path | None,
+    cache: Path,
 ) -> LocalChecks:
     """Check that the data can be read and fit the schema."""
     # `access.sound` says whether the data passed the check, or is None if that is unknown. `access.came` is the outcome
@@ -224,6 +230,9 @@ def _check_data(
             site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key), task_path)
         judge = judge_table if settings.uses_dp else assess  # a private study has its own rules for refusing a table
         fitness = judge(source, settings.table, holdout_key=holdout_key)
+        size_problem = describe_size_below_rows(member, settings, fitness.checked)
+        if size_problem:
+            fitness = replace(fitness, problems=[*fitness.problems, size_problem])
         findings = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)
     except (StoreError, OSError) as error:

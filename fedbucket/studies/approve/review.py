@@ -38,6 +38,7 @@ from fedbucket.protocol.privacy.promise import TotalEpsilon, state_total_epsilon
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import Budget, FederationSettings
 from fedbucket.protocol.versions import require_version
+from fedbucket.studies.approve.declared_size import describe_size_below_card
 from fedbucket.studies.approve.local_checks import LocalChecks
 from fedbucket.studies.budget.balances import Balance, list_grants, list_studies_without_dp, read_balances
 from fedbucket.studies.budget.restoration import find_uncharged
@@ -304,6 +305,8 @@ def _check_terms(
         raise ConsentRefused("the member list that the study names was not published: ask the coordinator")
     check_members(member, settings, members)
     check_mechanism(member, settings)
+    if settings.has_made_up_rows:
+        raise ConsentRefused("the study is marked as made up, but would use your real rows: use --decline data")
     # The study must not identify persons by another column than the one that the member has declared.
     objection = describe_other_person(select_table(member.client.settings, settings), settings)
     if objection:
@@ -327,6 +330,9 @@ def _list_refusals(
         _check_terms(member, settings, members, payment)
     except (ConsentRefused, LedgerError, UpgradeNeeded) as error:
         refusals.append(str(error))
+    size_problem = describe_size_below_card(member, settings)
+    if size_problem:
+        refusals.append(size_problem)
     if settings.uses_dp:  # only a study with DP needs a complete ledger
         consortium = member.membership(settings.name).name
         # Look for uploads whose charges the ledgers lack, as after a restored backup. Another consortium's bucket is

@@ -32,7 +32,7 @@ from fedbucket.protocol.settings.tables.models import MODELS, RANGE_SEARCH_MODEL
 from fedbucket.studies.propose.private_ranges import require_ranges
 from fedbucket.studies.propose.study_request import StudyRequest
 from fedbucket.tables.formats.normalising import match_name
-from fedbucket.tables.rows.holdout import HELD_OUT, split_margin
+from fedbucket.tables.rows.holdout import widen_for_network
 from fedbucket.tables.rows.inclusion import parse_criteria
 
 # The settings that --set must not change, each with the option or command that determines it.
@@ -147,12 +147,13 @@ def _add_split_margins(content: dict[str, Any], members: Members, request: Study
     trains_weights = "table" in content and find_sum_model(content) is None
     if not trains_weights or not _is_private(content.get("privacy")):
         return
+    table = content["table"]
+    is_split_by_row = isinstance(table, dict) and table.get("holdout") == "secret" and table.get("person") is None
     for member in members.members:
         entry = content["client"].get(member.id)
         if entry is None or member.examples is None or f"client.{member.id}.examples" in request.changes:
             continue
-        rows = member.examples * HELD_OUT / (HELD_OUT - 1)
-        entry["examples"] = max(entry["examples"], member.examples + split_margin(rows))
+        entry["examples"] = max(entry["examples"], widen_for_network(member.examples, is_split_by_row))
 
 
 def _identify_study(base: Mapping[str, Any], members: Members, request: StudyRequest) -> dict[str, str]:

@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from pydantic import Field, InstanceOf
@@ -19,6 +19,7 @@ from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.blocks.tally import Tally
 from fedbucket.tables.checks.number_profile import NumberProfile
 from fedbucket.tables.checks.row_groups import RowGroups
+from fedbucket.tables.checks.text_counts import TextCounts
 from fedbucket.tables.formats.cells import cell_to_level, is_absent, is_identifier_name
 from fedbucket.tables.formats.raw import RawColumn, Skipped
 from fedbucket.tables.formats.reading import Block, read_column_names
@@ -74,6 +75,8 @@ class Checked(Document):
         quartiles: for each numeric column that has a unit or a plausible range, its three quartiles.
         skipped_lines: the numbers of the malformed lines that `file.skip_malformed` left out.
         levels: for each category, the number of rows of each agreed level, including excluded rows.
+        most_alike: for each category of version 2, the rows of the most frequent text that is read as each agreed
+            level. A last entry has those of the most frequent stray.
         contents: for an encoder study, maps the digest of each text or image to its number of usable rows.
         persons: the number of persons in the whole file; None without `table.person`.
         unidentified: the number of rows that lack a person's identifier; None if no column names persons.
@@ -100,6 +103,7 @@ class Checked(Document):
     quartiles: dict[str, tuple[float, ...]] = Field(default_factory=dict)
     skipped_lines: tuple[int, ...] = ()
     levels: dict[str, tuple[int, ...]] = Field(default_factory=dict, exclude=True)
+    most_alike: dict[str, tuple[int, ...]] = Field(default_factory=dict, exclude=True)
     persons: int | None = Field(None, exclude=True)
     contents: dict[bytes, int] = Field(default_factory=dict, exclude=True)
     unidentified: int | None = Field(None, exclude=True)
@@ -198,6 +202,7 @@ class _CellCounts:
             for name, column in table.columns.items()
             if isinstance(column, Category)
         }
+        self._texts = {name: TextCounts(len(rows) - 1) for name, rows in self._levels.items() if table.version > 1}
         self._raw_durations: set[str] = set()
         self._profiles = {name: NumberProfile() for name in table.columns if name not in self._levels}
 
@@ -219,6 +224,8 @@ class _CellCounts:
                 numbers = parse_values(column, block[name])
                 self._profiles[name].add(numbers)
                 self._profiles[name].add_persons(numbers[has_person], persons)
+        for name, texts in self._texts.items():
+            texts.add(cast(ParsedCells, block[name]))
 
     def summarise(self) -> dict[str, Any]:
         """Return the counts as fields of `Checked`."""
@@ -235,6 +242,7 @@ class _CellCounts:
             "classes": {level: self._totals[f"class {level}"] for level in self._table.classes},
             "strays": strays,
             "levels": levels,
+            "most_alike": {name: texts.summarise() for name, texts in self._texts.items()},
             "profiles": self._profiles,
             "raw_durations": tuple(sorted(self._raw_durations)),
         }

@@ -175,12 +175,13 @@ def list_format_problems(detection: Detection, checked: Checked) -> list[str]:
 
 
 def detect_and_check(
-    source: Source, table: Table, least_cells: int = 1, *, holdout_key: bytes = b""
+    source: Source, table: Table, least_cells: int = 1, *, holdout_key: bytes = b"", undetected: Collection[str] = ()
 ) -> tuple[Detection, Checked]:
     """Detect a file's format, and check the file in that format. A correctly declared file is read only once.
 
     Args:
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it is detected.
+        undetected: the date columns whose format is not detected.
     """
     # `check` fills the survey as it reads, so that `detect` need not read the rows again.
     survey = Survey({name: Counter() for name in table.columns})
@@ -193,7 +194,7 @@ def detect_and_check(
     except TaskError:
         pass  # another declaration may read it; otherwise the error recurs below
     is_surveyed = checked is not None and not checked.missing_columns  # otherwise `check` has not read all rows
-    detection = detect(source, table, survey if is_surveyed else None, least_cells)
+    detection = detect(source, table, survey if is_surveyed else None, least_cells, undetected=undetected)
     if detection.is_needed:
         checked = check(detection.source, table, holdout_key=holdout_key)
     elif checked is None:

@@ -4,22 +4,24 @@ The coordinator chooses the schema, and sees the decision without any privacy ch
 schema under which one person's row changes the decision. So a refusal depends only on the header, the site's
 *declaration* of its file format (`[file]` in client.toml), and these counts:
 
-- whether a single value (level) of a category has at least `FREQUENT` rows. Totals over several levels are not used,
-  because the coordinator could choose the levels so that their total lies just at the threshold.
+- whether a single text of a category, as the file spells it, has at least `FREQUENT` rows. The rows of several texts
+  are never added, because the coordinator could choose levels or missing codes whose total lies just at the threshold.
 - how many numbers or dates are unreadable, or outside the range. The range is first widened to a fixed, coarse grid, so
-  that its ends cannot be aimed at one person's value. A predicted risk's range is always 0 to 1.
+  that its ends cannot be aimed at one person's value. A predicted risk's range is always 0 to 1. A column is not
+  judged at all if the schema chooses which of its cells count: by missing codes, or by an unusual date format.
 - how many lines are malformed, and how many cells contradict the declaration.
 
 The *strict* check, `fitness.assess`, is not limited to these counts. Any other problem that it finds becomes a warning
 for the person who approves the study.
 """
 
+import re
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 from fedbucket.protocol.errors import LimitExceeded, TaskError
-from fedbucket.protocol.settings import Category, FileFormat, Table
+from fedbucket.protocol.settings import Category, Date, FileFormat, Table
 from fedbucket.tables.checks.checking import Checked, check
 from fedbucket.tables.checks.fitness import (
     FREQUENT,
@@ -31,11 +33,14 @@ from fedbucket.tables.checks.fitness import (
 )
 from fedbucket.tables.checks.misreading import list_unsupported_dates
 from fedbucket.tables.detect.file_section import column_heading
+from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.wording import count
 
 # The `[file]` settings for splitting text into rows. `assess` detects them independently of the schema.
 _LAYOUT = ("quoting", "multiline", "skip_malformed")
+# These date formats give only an order. Any other can select cells by literal text, as "P1%j" does.
+_USUAL_DATE_FORMAT = re.compile(r"excel|%Y%m%d|%Y[-/.]%m[-/.]%d|(%d[-/.]%m|%m[-/.]%d)[-/.]%Y")
 
 
 def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -> Fitness:
@@ -50,7 +55,8 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
         study_source = skipping_malformed(source)
     else:
         study_source = Source.of(source, declared)
-    detection, checked = detect_and_check(study_source, table, least_cells=FREQUENT, holdout_key=holdout_key)
+    undetected = [name for name in table.columns if _has_unusual_date_format(table, name, declared)]
+    detection, checked = detect_and_check(study_source, table, FREQUENT, holdout_key=holdout_key, undetected=undetected)
     refusals = _describe_refused_columns(checked, table, declared)
     problems = [*list_unsupported_dates(table, declared), *list_format_problems(detection, checked)]
     # A column that can be read in two ways is already among the format problems.
@@ -119,9 +125,41 @@ def _describe_refused_columns(checked: Checked, table: Table, declared: FileForm
         remedy = ", or `accept = true` to use it as it is"
     refusals = {}
     for name in _list_unusable_columns(checked, table):
-        if not declared.column(name).accept:
+        if not declared.column(name).accept and _has_fixed_counts(table, name, declared):
             refusals[name] = f"{name!r}: {causes.get(name, generic)} in {column_heading(name)}{remedy}"
     return refusals
+
+
+def _has_fixed_counts(table: Table, name: str, declared: FileFormat) -> bool:
+    """Return whether the schema has no way to choose which of a column's cells count towards a refusal."""
+    column = table.columns[name]
+    if isinstance(column, Category):  # each text has its own count
+        return True
+    own_codes = {*declared.missing, *declared.column(name).missing}
+    return own_codes.issuperset(column.missing_codes) and not _has_unusual_date_format(table, name, declared)
+
+
+def _has_unusual_date_format(table: Table, name: str, declared: FileFormat) -> bool:
+    """Return whether a column is read by a date format that the coordinator has chosen, and that can select cells."""
+    column = table.columns[name]
+    if not isinstance(column, Date) or column.format is None:
+        return False
+    if declared.column(name).date_format or declared.date_format:  # the site's own format takes precedence
+        return False
+    return _USUAL_DATE_FORMAT.fullmatch(column.format) is None
+
+
+def count_labelled_rows(checked: Checked, table: Table) -> int:
+    """Return an upper bound on the rows with a target, which no choice of missing codes or levels can shift.
+
+    It counts the rows with any value in the target, or all rows if the schema changes what counts as missing.
+    """
+    target = table.columns[table.target]
+    levels = target.levels if isinstance(target, Category) else ()
+    lists_missing_marker = not all(map(level_key, levels))  # such as "NA"
+    if target.missing_codes or lists_missing_marker:
+        return checked.rows
+    return checked.rows - checked.columns[table.target].missing
 
 
 def _list_unusable_columns(checked: Checked, table: Table) -> Iterator[str]:
@@ -148,10 +186,9 @@ def _is_spelled_otherwise(checked: Checked, table: Table, name: str) -> bool:
     another outcome, one of the included classes must also be rare. For an input, all listed levels must be rare, and
     the column must have no inclusion criterion.
     """
-    strays = checked.strays.get(name, {})  # the counts of the most frequent unlisted values
-    if max(strays.values(), default=0) < FREQUENT:
+    *is_frequent, has_frequent_stray = [rows >= FREQUENT for rows in checked.most_alike[name]]
+    if not has_frequent_stray:
         return False
-    is_frequent = [rows >= FREQUENT for rows in checked.levels[name]]
     if name != table.outcome:
         # With an inclusion criterion on the column, rows with other values are left out on purpose.
         return not any(is_frequent) and name not in table.include

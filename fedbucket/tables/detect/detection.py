@@ -6,7 +6,7 @@ read, so it runs only while a study is prepared or a file is checked, and never 
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from typing import Any, NamedTuple
@@ -75,7 +75,13 @@ class Detection:
 
 
 def detect(
-    source: Source, table: Table | None = None, survey: Survey | None = None, least_cells: int = 1, files: int = 1
+    source: Source,
+    table: Table | None = None,
+    survey: Survey | None = None,
+    least_cells: int = 1,
+    files: int = 1,
+    *,
+    undetected: Collection[str] = (),
 ) -> Detection:
     """Return how a file seems to be written; raises TaskError if it is malformed.
 
@@ -84,6 +90,7 @@ def detect(
         survey: the agreed columns' values under the given declaration, if the caller has read the file already.
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it counts.
         files: the number of files among which the sample of a large data set is divided.
+        undetected: the agreed date columns whose format is not examined.
     """
     agreed = list(table.columns) if table else []
 
@@ -104,7 +111,7 @@ def detect(
         date_formats: dict[str, str | None] = {name: None for name in survey.values if name not in numeric_columns}
     else:
         _detect_encoding(detection, table)
-        columns = {name: table.columns[name] for name in survey.values}
+        columns = {name: table.columns[name] for name in survey.values if name not in undetected}
         numeric_columns = [name for name, column in columns.items() if column.kind == "numeric"]
         date_formats = {name: column.format for name, column in columns.items() if column.kind == "date"}
     _detect_decimal(detection, numeric_columns)

@@ -185,3 +185,15 @@ def split_margin(rows: float) -> int:
     Each row is held out with probability 0.2, which makes the margin 5 · √(0.2 · 0.8 · rows) = 2 · √rows.
     """
     return math.ceil(2 * math.sqrt(rows))
+
+
+def widen_for_network(card_size: int, is_split_by_row: bool) -> int:
+    """Return the size that a private network's study declares by default, given the size on a member's card.
+
+    The card may count only four fifths of the rows.
+
+    Args:
+        is_split_by_row: whether each row is held out by its own secret draw. Otherwise all rows may be training rows.
+    """
+    rows = card_size * HELD_OUT / (HELD_OUT - 1)
+    return card_size + split_margin(rows) if is_split_by_row else math.ceil(rows)
