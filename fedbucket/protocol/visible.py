@@ -29,8 +29,13 @@ def escape_formulas(cells: Iterable[Any]) -> list[Any]:
     return [_escape_formula(cell) for cell in cells]
 
 
+def is_formula(cell: str) -> bool:
+    """Return whether a spreadsheet would run a CSV cell as a formula."""
+    return _FORMULA.match(cell) is not None and _SIGNED_NUMBER.fullmatch(cell) is None
+
+
 def _escape_formula(cell: Any) -> Any:
-    if isinstance(cell, str) and _FORMULA.match(cell) and not _SIGNED_NUMBER.fullmatch(cell):
+    if isinstance(cell, str) and is_formula(cell):
         return f"'{cell}"
     return cell
 

@@ -1,5 +1,6 @@
 """Every output of a run on made-up rows says so, none judges joining, and the rows enter no real study."""
 
+import csv
 import json
 import shlex
 import shutil
@@ -10,11 +11,12 @@ import pandas as pd
 import pytest
 
 import fedbucket
-from fedbucket.protocol.errors import MadeUpRows, SettingsError
+from fedbucket.protocol.errors import MadeUpRows, SettingsError, TaskError
 from fedbucket.protocol.settings import read_federation
 from fedbucket.reports.runs.folder import read_folder
 from fedbucket.tables.rows.columns import read_split
 from tests.support.data.dictionaries import CODEBOOK, format_stays
+from tests.support.studies.member_folders import TABLE, MemberFolders, text
 from tests.support.studies.parties import Parties
 from tests.support.ui.command_line import fedbucket as run_command
 
@@ -132,6 +134,56 @@ class TestRealStudies:
         command(folder, f"new {tmp_path}/check --dictionary codebook.csv --validate runs/study")
         output = command(tmp_path, f"start check/federation.toml --parent {(tmp_path / 'bucket').as_uri()}")
         assert "fitted to made-up rows" in output
+
+
+class TestRealRows:
+    def test_start_refuses_the_mark(self, tmp_path):
+        parties = Parties(tmp_path)
+        parties.invite()
+        parties.admit("hill")
+        parties.admit("lake")
+        start = "start federation.toml --purpose Trial --set table.made_up=true --yes"
+        assert "marks a local rehearsal" in parties.parent(start, status=1)
+        assert not list((tmp_path / "bucket").rglob("federation.json"))
+
+    def test_start_refuses_it_outside_a_consortium(self, tmp_path):
+        file = draft(tmp_path, "--target died --input age")
+        file.write_text(file.read_text().replace("[table]\n", "[table]\nmade_up = true\n"))
+        start = f"start {file} --parent {(tmp_path / 'bucket').as_uri()}"
+        assert "marks a local rehearsal" in command(tmp_path, start, status=1)
+
+    def test_a_member_refuses_a_marked_study(self, tmp_path):
+        grove = MemberFolders(tmp_path)
+        grove.start(table=TABLE | {"made_up": True})
+        assert "marked as made up, but would use your real rows" in text(grove.approve("alder"))
+        assert not grove.reservations("alder")
+
+    @pytest.mark.parametrize("version", [1, 2])
+    def test_a_site_reads_none_under_the_mark(self, folder, version):
+        table = read_folder(folder / "study/federation.toml").settings.table.model_copy(update={"version": version})
+        with pytest.raises(TaskError, match="expected made-up rows"):
+            read_split(folder / "real.csv", table, holdout_key=bytes(32))
+
+    def test_a_local_run_refuses_a_real_file_among_made_up_ones(self, tmp_path):
+        draft(tmp_path, "--target died --input age")
+        (tmp_path / "study/made-up/b.csv").write_text(format_stays(0))
+        assert "expected made-up rows" in command(tmp_path, "run study/federation.toml", status=1)
+
+
+def test_no_made_up_cell_is_a_formula(tmp_path):
+    fields = [
+        {"name": "@ward", "type": "string", "constraints": {"enum": ["=1+1", "-ve", "-1"]}},
+        {"name": "died", "type": "boolean"},
+    ]
+    (tmp_path / "schema.json").write_text(json.dumps({"fields": fields}))
+    command(tmp_path, "new study --dictionary schema.json --target died --client a=200 --client b=200")
+    file = tmp_path / "study/made-up/a.csv"
+    cells = {cell for row in csv.reader(file.read_text("utf-8").splitlines()) for cell in row}
+    assert {cell for cell in cells if cell.strip().startswith(("=", "+", "-", "@"))} == {"-1"}
+    table = read_folder(tmp_path / "study/federation.toml").settings.table
+    wards = read_split(file, table, holdout_key=bytes(32)).training.values["@ward"]
+    assert {0, 1, 2} <= set(wards.tolist())
+    assert table.columns["@ward"].levels[:3] == ("=1+1", "-ve", "-1")
 
 
 def test_a_network_gets_ranges_only_for_made_up_rows(tmp_path):

@@ -20,7 +20,7 @@ from fedbucket.tables.blocks.scratch import require_space, scratch_root, tempora
 from fedbucket.tables.blocks.size import count_rows, is_large
 from fedbucket.tables.formats.image_folders import find_manifest
 from fedbucket.tables.formats.reading import describe_missing, read_column_names
-from fedbucket.tables.formats.sources import require_header
+from fedbucket.tables.formats.sources import require_header, require_made_up_rows
 
 
 def check_header(
@@ -61,10 +61,12 @@ def _check_table(
         digests_in_memory = DigestCache(state=None, federation=settings.name)
         source = locate_images(folder, client, cache, digests_in_memory, after_download=lambda *_: None)
         images = Path(source)
-        if images.is_dir() and find_manifest(images) is None:
+        if images.is_dir() and find_manifest(images) is None and not table.made_up:
             return  # there is no header, and each file is a row
     else:
         source = client_source(folder, client, cache)
+    if table.made_up:
+        require_made_up_rows(source)
     has_custom_task = settings.study is not None and settings.study.task_sha256 is not None
     if has_custom_task and not os.path.exists(source):  # noqa: PTH110 - Path.exists raises if the text is too long
         return  # for a custom task, `data` need not be a path

@@ -35,6 +35,7 @@ from fedbucket.learners.neural.task import Load, Task, load_task, take_first
 from fedbucket.learners.ranks import Ranks
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.tables.formats.sources import require_made_up_rows
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +96,7 @@ class LocalTraining:
             TrainingPaused, RoundClosed: from `assignment.checkpointer`.
         """
         task = self._get_task(assignment.agreement, assignment.settings)
-        source = self._data.find_source()
+        source = self._find_source(assignment.settings)
         if task.trains_itself:  # it defines train(), which reads the data itself
             return self._evaluate_and_train(task, source, dataset=None, assignment=assignment)
         if self._ranks is None or assignment.is_scoring:  # this process works alone
@@ -113,7 +114,7 @@ class LocalTraining:
         """
         check_device(self._client.device, self._client.id)
         task = self._get_task(require_agreement(self._client, settings.name), settings)
-        source = self._data.find_source()
+        source = self._find_source(settings)
         check_custom_training_allowed(task, settings)
         examples = None
         if not task.trains_itself:
@@ -124,6 +125,12 @@ class LocalTraining:
         return result._replace(notes=[*result.notes, *self._scorer.check(task, source, examples, settings)])
 
     look = run_preflight  # an earlier name, kept for existing callers
+
+    def _find_source(self, settings: FederationSettings) -> str:
+        source = self._data.find_source()
+        if settings.has_made_up_rows:  # a task may read the file by itself
+            require_made_up_rows(source)
+        return source
 
     def _learn_from_examples(self, task: Task, source: str, assignment: Assignment) -> Learned:
         """Load the examples and train on them. If training fails, add a diagnosis of the data to the error."""

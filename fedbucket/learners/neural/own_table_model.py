@@ -27,6 +27,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.formats.made_up import MARKER
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats, range_ends
 from fedbucket.tables.rows.writing import format_cells, write_cells
@@ -117,6 +118,8 @@ def _run(task: Task, module: Module, table: Table, inputs: Parsed, row_count: in
     """
     rows = {**inputs, table.target: _make_trial_values(table, table.target, row_count)}
     cells = {name: format_cells(table.columns[name], values) for name, values in rows.items()}
+    if table.made_up:  # the task of a rehearsal reads only marked files
+        cells = {MARKER: ["yes"] * row_count} | cells
     if table.person is not None:
         cells[table.person] = [f"person-{row}" for row in range(row_count)]
     with private_scratch() as scratch, keep_generators():

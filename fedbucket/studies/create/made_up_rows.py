@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.protocol.settings.tables.regression import source_column
+from fedbucket.protocol.visible import is_formula
 from fedbucket.tables.dictionaries.entries import Entry
 from fedbucket.tables.formats.made_up import MARKER
 from fedbucket.tables.formats.normalising import parse_number
@@ -31,6 +32,7 @@ _SPREAD = 0.15  # a number's standard deviation, as a share of its span
 _FOLLOW_UP_RATIO = 1.5  # the longest time, as a multiple of the last one for which survival is estimated
 _WORDS = ("amber", "birch", "cloud", "delta", "ember", "field", "grove", "harbour", "island", "jade", "kestrel")
 _WORDS_PER_TEXT = 6
+_ZERO_WIDTH_SPACE = "\u200b"  # the reader drops it, whereas an apostrophe would become part of a level
 
 
 def format_made_up_rows(
@@ -59,8 +61,13 @@ def format_made_up_rows(
         cells[name] = [_write_text(outcome, random) for outcome in cells[table.target]]
     _blank_cells(table, entries, cells, random)
     out = io.StringIO()
-    write_cells(cells, out)
+    write_cells({_as_text(name): list(map(_as_text, texts)) for name, texts in cells.items()}, out)
     return out.getvalue().encode()
+
+
+def _as_text(cell: str) -> str:
+    """Return a cell that a spreadsheet does not run as a formula, and that a study reads as the same value."""
+    return _ZERO_WIDTH_SPACE + cell if is_formula(cell) else cell
 
 
 def _to_shares(scores: Floats) -> Floats:

@@ -175,6 +175,7 @@ def prepare_study(
     if isinstance(basis, FromSettings):
         require_ranges(read_toml(basis.file), str(basis.file), in_consortium=False)
         settings = read_federation(basis.file)
+        starting.require_unmarked(settings)
         prepared = _assess(settings, request.event_rate).with_notices(_warn_of_held_keys(settings, basis.file))
         return _add_model(prepared, request, basis.file)
     if request.ranges is not None:
@@ -285,6 +286,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
         derived_from = None  # a draft is only compared with the earlier study, and reuses none of its model
         file = basis.file
 
+    starting.require_unmarked(plan.settings)
     liveness = read_liveness(basis.store, plan.settings, required_version(plan.settings))
     if plan.settings.metrics.private_score:
         _require_version(liveness, "metrics.private_score", SCORE_VERSION, alternative="turn it off")

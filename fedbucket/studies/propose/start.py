@@ -224,6 +224,13 @@ def describe_learned_columns(settings: FederationSettings) -> str | None:
     )
 
 
+def require_unmarked(settings: FederationSettings) -> None:
+    """Raise SettingsError if a study for real sites has the mark that only a local rehearsal may set."""
+    if settings.has_made_up_rows:
+        problem = "table.made_up: marks a local rehearsal, but sites answer from their real rows: remove it"
+        raise SettingsError(settings.name, [problem])
+
+
 def describe_differences(store: Store, settings: FederationSettings) -> str:
     """Describe how `settings` differ from the federation of the same name that `store` already holds."""
     changes = differences(settings, read_settings(store, settings.name))
@@ -251,11 +258,13 @@ def start(store: Store, settings: FederationSettings, model: bytes, origin: Orig
 
     Raises:
         DifferentContent: the bucket holds another federation of that name; nothing of it was changed.
-        SettingsError: a private federation's settings would publish column ranges or levels that come from data.
+        SettingsError: a private federation's settings would publish column ranges or levels that come from data,
+            or the settings have the mark of a rehearsal.
     """
     problem = describe_learned_columns(settings)
     if problem:
         raise SettingsError(settings.name, [problem])
+    require_unmarked(settings)
     require_not_deleted(store, settings.name, "its name cannot be used again, so choose another")
     # A stand-alone federation would share its folder with a consortium of the same name.
     if not settings.in_consortium and list_member_lists(store, settings.name):

@@ -18,7 +18,7 @@ from fedbucket.tables.formats import workbooks
 from fedbucket.tables.formats.delimited import open_delimited
 from fedbucket.tables.formats.image_folders import find_manifest, has_images, open_image_folder
 from fedbucket.tables.formats.limits import MAX_COLUMNS
-from fedbucket.tables.formats.made_up import require_real_rows
+from fedbucket.tables.formats.made_up import require_marker, require_real_rows
 from fedbucket.tables.formats.normalising import name_key, tidy_text
 from fedbucket.tables.formats.progress import Advance, track_reading
 from fedbucket.tables.formats.raw import RawColumn, RawTable, Skipped, require_library
@@ -215,6 +215,12 @@ def require_header(source: str | Path, wanted: Sequence[str], *, only_real: bool
             require_real_rows(shard, names)
         partitions = [name for name in _parse_partitions(path, shard) if name not in names]
         _require_columns(shard, [*names, *partitions], wanted, declared)
+
+
+def require_made_up_rows(source: str | Path) -> None:
+    """Raise TaskError unless every shard has made-up rows. Only the headers are read."""
+    for shard in list_shards(Path(source)):
+        require_marker(shard, open_file(shard, declaration_of(source)).names)
 
 
 def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, list[int]]:

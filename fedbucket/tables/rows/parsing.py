@@ -24,7 +24,7 @@ from fedbucket.tables.formats.made_up import MARKER, is_made_up_file, require_re
 from fedbucket.tables.formats.normalising import code_key, is_missing, level_key, parse_day, parse_number, tidy_text
 from fedbucket.tables.formats.raw import RawColumn, Skipped, thousands_mark
 from fedbucket.tables.formats.reading import Block, read_text_blocks, read_text_blocks_to_score
-from fedbucket.tables.formats.sources import RawBlock, declaration_of, read_raw
+from fedbucket.tables.formats.sources import RawBlock, declaration_of, read_raw, require_made_up_rows
 
 BOOLEAN_BY_SPELLING = {
     **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
@@ -85,6 +85,8 @@ def read_blocks(
         is_streamed: whether the caller discards each block after use. Then only the number of rows is limited
             (`MAX_ROWS`), and not the number of cells (`MAX_VALUES`).
     """
+    if table.made_up:
+        require_made_up_rows(source)
     if table.version == 1:
         if not table.made_up and is_made_up_file(Path(source)):
             require_real_rows(source, [MARKER])

@@ -64,7 +64,7 @@ class Table(ModelSections):
     skip_empty_lines: bool = Field(default=False, exclude_if=lambda skips: not skips)
     """Whether a line without any value is no row. Studies that started without this setting count such lines."""
     made_up: bool = Field(default=False, exclude_if=lambda is_made_up: not is_made_up)
-    """Whether the study is a rehearsal, which may read made-up rows. A local run sets it if a site has such rows."""
+    """Whether the study is a rehearsal, which reads only made-up rows. A local run sets it if a site has such rows."""
     task: Literal["classification", "regression"]
     target: Text
     """The column that the model predicts."""
