@@ -14,7 +14,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.studies.create.trial import round_up_count
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.verdict import count_labelled_rows
-from fedbucket.tables.rows.holdout import HELD_OUT, split_margin, widen_for_network
+from fedbucket.tables.rows.holdout import HELD_OUT, split_margin, splits_by_row, widen_for_network
 
 # A default size has a margin of five standard deviations of the split. Four suffice, so that a table may grow a little.
 _NEEDED_MARGIN_SHARE = 0.8
@@ -38,7 +38,7 @@ def describe_size_below_rows(member: Member, settings: FederationSettings, check
     if table is None or checked.missing_columns or not _is_new(member, settings):
         return None
     rows = count_labelled_rows(checked, table)
-    is_split_by_row = table.holdout == "secret" and table.person is None
+    is_split_by_row = splits_by_row(table.model_dump())
     most_trained = float(rows)
     if is_split_by_row:
         most_trained = min(rows, rows - rows // HELD_OUT + _NEEDED_MARGIN_SHARE * split_margin(rows))

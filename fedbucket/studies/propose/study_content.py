@@ -32,7 +32,7 @@ from fedbucket.protocol.settings.tables.models import MODELS, RANGE_SEARCH_MODEL
 from fedbucket.studies.propose.private_ranges import require_ranges
 from fedbucket.studies.propose.study_request import StudyRequest
 from fedbucket.tables.formats.normalising import match_name
-from fedbucket.tables.rows.holdout import widen_for_network
+from fedbucket.tables.rows.holdout import splits_by_row, widen_for_network
 from fedbucket.tables.rows.inclusion import parse_criteria
 
 # The settings that --set must not change, each with the option or command that determines it.
@@ -147,8 +147,7 @@ def _add_split_margins(content: dict[str, Any], members: Members, request: Study
     trains_weights = "table" in content and find_sum_model(content) is None
     if not trains_weights or not _is_private(content.get("privacy")):
         return
-    table = content["table"]
-    is_split_by_row = isinstance(table, dict) and table.get("holdout") == "secret" and table.get("person") is None
+    is_split_by_row = isinstance(content["table"], dict) and splits_by_row(content["table"])
     for member in members.members:
         entry = content["client"].get(member.id)
         if entry is None or member.examples is None or f"client.{member.id}.examples" in request.changes:

@@ -16,7 +16,7 @@ sites make the same choices.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any
 
@@ -187,13 +187,18 @@ def split_margin(rows: float) -> int:
     return math.ceil(2 * math.sqrt(rows))
 
 
+def splits_by_row(table: Mapping[str, Any]) -> bool:
+    """Return whether the content of a `[table]` holds out each row by itself, so that `split_margin` applies."""
+    return table.get("version") == 2 and table.get("holdout") != "inputs" and table.get("person") is None
+
+
 def widen_for_network(card_size: int, is_split_by_row: bool) -> int:
     """Return the size that a private network's study declares by default, given the size on a member's card.
 
     The card may count only four fifths of the rows.
 
     Args:
-        is_split_by_row: whether each row is held out by its own secret draw. Otherwise all rows may be training rows.
+        is_split_by_row: the result of `splits_by_row`. If groups of rows stay together, all may be training rows.
     """
     rows = card_size * HELD_OUT / (HELD_OUT - 1)
     return card_size + split_margin(rows) if is_split_by_row else math.ceil(rows)
