@@ -24,6 +24,7 @@ from tests.simulation.world import World
 
 SCHEDULES = 80  # about three seconds
 MASKED_SEED = 9  # a schedule with DP and secure aggregation, which draws the most randomness
+ROLLBACK_SEED = 763657328741  # a site is rolled back, and then asked for shares in a round without its upload
 QUORUM_MUTANT = "the quorum is one too low"
 
 
@@ -39,6 +40,13 @@ def test_no_schedule_violates_an_invariant():
     for seed in range(first_seed, first_seed + SCHEDULES):
         outcome = run(seed)
         assert outcome.law is None, f"{outcome.detail}\npython -m tests.simulation --seed {seed}"
+
+
+@pytest.mark.lengthy
+def test_site_without_an_upload_notices_its_rollback(monkeypatch: pytest.MonkeyPatch):
+    assert run(ROLLBACK_SEED).law is None
+    monkeypatch.setattr("fedbucket.client.masking.unmasking._list_earlier_uploads", lambda *_: [])
+    assert run(ROLLBACK_SEED).law is not None, "the draws have changed, so this seed no longer shows the fault"
 
 
 @pytest.mark.lengthy

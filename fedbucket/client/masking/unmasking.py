@@ -11,7 +11,7 @@ from functools import partial
 from fedbucket.client.context import Client
 from fedbucket.client.ledger.entries import LedgerSnapshot
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.client.ledger.releases import snapshot_checked_ledgers
+from fedbucket.client.ledger.releases import Witness, list_upload_witnesses, require_entries, snapshot_checked_ledgers
 from fedbucket.client.masking.answer import answer_for, check_cohort
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.upload import masked_file
@@ -61,13 +61,16 @@ def answer(
     """
     _require_upload_in_state(client, parent, settings, request.round)
     party = _make_party(client, agreement, settings, request.round, request.model_sha256)
-    check_cohort(party, request, _read_own_body_digest(client.state, settings.name, request.round))
+    own_body_digest = _read_own_body_digest(client.state, settings.name, request.round)
+    check_cohort(party, request, own_body_digest)
+    # A stored upload of this round shows that private state is recent. Without one, the earlier uploads must show it.
+    uploads = _list_earlier_uploads(client, parent, settings) if own_body_digest is None else []
     unmask_answer = answer_for(party, request)
 
     # Record the cohort twice before any share leaves: in the ledger's chain, and in an object of its own. If one
     # record is lost, the other still prevents an answer for a second cohort.
     decision = Unmasked(federation=settings.name, round=request.round, cohort_sha256=unmask_answer.cohort_sha256)
-    ledger = _read_fresh_ledger(client, settings)
+    ledger = _read_fresh_ledger(client, settings, uploads)
     ledger.note_unmasked(settings.sha256, request.round, decision.cohort_sha256)
     key = str(keys.Unmasked(settings.name, request.round))
     try:
@@ -104,15 +107,26 @@ def _open_ledger(client: Client, settings: FederationSettings) -> str:
     return name
 
 
-def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
+def _list_earlier_uploads(client: Client, parent: Store, settings: FederationSettings) -> list[Witness]:
+    """Return the witnesses that a charge would check; raises LedgerError if a consortium shows uncharged uploads."""
+    if not settings.uses_dp:  # such uploads name no ledger entry
+        return []
+    if client.study is not None:
+        client.study.check_ledger()
+    return list_upload_witnesses(parent, settings.name, client.settings.id)
+
+
+def _read_fresh_ledger(client: Client, settings: FederationSettings, uploads: list[Witness]) -> Ledger:
     """Return the ledger that records the unmasked cohorts, from one fresh listing.
 
     Raises:
-        LedgerError: the ledger was truncated, so a new entry would take the position of a lost entry.
+        LedgerError: the ledger was truncated, or lacks the charge of one of the `uploads`. A new entry would then take
+            the position of a lost entry.
     """
     name = _open_ledger(client, settings)
     if settings.uses_dp:  # also check that no stored release has lost its charge. Without DP, there are no charges
         snapshot = snapshot_checked_ledgers(client.state, client.entries)
+        require_entries(snapshot, uploads)
     else:
         snapshot = LedgerSnapshot(client.entries)
         snapshot.refresh()

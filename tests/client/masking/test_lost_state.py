@@ -79,6 +79,25 @@ def test_rolled_back_state_reveals_no_shares(sections: Mapping[str, Any]) -> Non
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
 
 
+def test_rolled_back_site_without_an_upload_reveals_no_shares() -> None:
+    settings = masked_settings(rounds=2, **WITH_DP)
+    federation = MaskedFederation(settings).start()
+    state = federation.states["alder"]
+    backup = {info.key: state.read(info.key) for info in state.list("")}
+    federation.deliver_until(keys.Model("orchard", 1))
+    federation.offline.add("alder")
+    federation.sweep_parent()
+    federation.deliver_all()
+    federation.clock.advance(settings.round.deadline)
+    federation.sweep_parent()
+    remove_state_matching(federation, EVERY_KEY)
+    for key, data in backup.items():
+        state.create(key, data)
+    with pytest.raises(LedgerError, match="missing from the privacy ledger"):
+        client_rounds.unmask(federation.client("alder"), "orchard", 1)
+    assert {info.key for info in state.list("")} == backup.keys()
+
+
 def test_truncated_ledger_gets_no_new_entry() -> None:
     """A new entry would occupy the key of an entry that must be restored."""
     federation = start_unmasking(**WITH_DP)
