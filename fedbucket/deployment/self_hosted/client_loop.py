@@ -12,9 +12,10 @@ from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.attempts import has_failed, is_attempt_running
 from fedbucket.client.blocks import ClientBlocks
 from fedbucket.client.consent import require_agreement
+from fedbucket.client.consortium.other_units import describe_other_units, list_other_units
 from fedbucket.client.ledger.caveats import describe_caveats
 from fedbucket.client.ledger.entries import LedgerSnapshot
-from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.ledger.ledger import Ledger, list_chains
 from fedbucket.client.ledger.releases import list_newest_headers
 from fedbucket.client.ledger.totals import count_events
 from fedbucket.client.privacy.accounting import (
@@ -471,7 +472,11 @@ def describe_spending(client: Client, settings: FederationSettings, *, after_upd
 
     unmasked_note = if_masks_fail(spent_if_unmasked, budget.in_words)
     total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} ({budget.in_words}){unmasked_note}"
-    return "; ".join([total, *describe_caveats(client.state, snapshot, chain, budget.delta)])
+    caveats: list[str | None] = [*describe_caveats(client.state, snapshot, chain, budget.delta)]
+    if budget.unit == "person":
+        other_units = list_other_units(list_chains(client.state, snapshot), dataset, client.settings)
+        caveats.append(describe_other_units(other_units))
+    return "; ".join([total, *filter(None, caveats)])
 
 
 def _format_round(parent: Store, federation: str, round_: int) -> str:

@@ -260,6 +260,8 @@ def _list_caveats(balance: Balance) -> Iterator[str]:
         yield f"No overall guarantee: {join_first_few(balance.without_dp)} had no differential privacy."
     if balance.open_metrics:
         yield f"The total leaves out any metrics that {join_first_few(balance.open_metrics)} shared without noise."
+    if balance.other_units_caveat:
+        yield f"{capitalize_first(balance.other_units_caveat)}."
     if balance.true_bound is not None:
         # An earlier study could use one row for both training and evaluation, so those two costs add up.
         yield f"Outdated hold-out rules make the true total so far ε = {format_spent(balance.true_bound.epsilon)}."

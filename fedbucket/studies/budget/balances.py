@@ -9,16 +9,18 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from fedbucket.client.consortium.approvals import Approval, list_approvals
 from fedbucket.client.consortium.bindings import find_bound_table
 from fedbucket.client.consortium.budgets import dataset_for, plan_spending
 from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.other_units import describe_other_units, list_other_units
 from fedbucket.client.ledger.chain import Charge
+from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.holdout_rules import TrueBound, find_true_bound
-from fedbucket.client.ledger.ledger import Ledger, charge_for, events_of, require_same_unit
+from fedbucket.client.ledger.ledger import Ledger, charge_for, events_of, read_chains, require_same_unit
 from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
 from fedbucket.client.ledger.shares import share_of_events
 from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
@@ -90,6 +92,7 @@ class Balance:
         spent_share, committed_share: `spent` and `committed` as shares of the budget; None with steps of DP-SGD.
         costs: each study's cost, in the order of the first charges. Their shares add up to `committed_share`.
         open_metrics: the private federations and studies that also shared metrics without noise.
+        other_units: for a ledger per person, the unit of each study on the same data that another ledger pays for.
     """
 
     dataset: str
@@ -107,6 +110,7 @@ class Balance:
     committed_share: float | None = None
     costs: tuple[StudyCost, ...] = ()
     open_metrics: tuple[str, ...] = ()
+    other_units: dict[str, str] = field(default_factory=dict)
 
     @property
     def in_json(self) -> dict[str, Any]:
@@ -128,6 +132,7 @@ class Balance:
             "reserved_rounds": self.reserved_rounds,
             "studies_without_dp": list(self.without_dp),
             "studies_with_open_metrics": list(self.open_metrics),
+            "studies_of_other_units": self.other_units,
             "epsilon_true_bound": self.true_bound.epsilon if self.true_bound else None,
             "studies_with_outdated_holdout": list(self.true_bound.studies) if self.true_bound else [],
             "caveats": self.caveats,
@@ -145,7 +150,12 @@ class Balance:
     def caveats(self) -> list[str]:
         """Warnings of privacy loss that the total ε omits. Every output of the total must show them too."""
         caveats = (self.true_bound, describe_without_dp(self.without_dp), describe_open_metrics(self.open_metrics))
-        return [str(caveat) for caveat in caveats if caveat]
+        return [str(caveat) for caveat in (*caveats, self.other_units_caveat) if caveat]
+
+    @property
+    def other_units_caveat(self) -> str | None:
+        """The warning that a total per person leaves out the studies in `other_units`."""
+        return describe_other_units(self.other_units)
 
     def __str__(self) -> str:
         return "; ".join([self.describe_total(), *self.caveats])
@@ -168,11 +178,19 @@ class Balance:
         return f"{format_left(self.committed_share)}, enough for one more study of up to ε = {self.largest_next:g}"
 
 
-def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequence[str] | None = None) -> Balance:
+def read_balance(
+    state: Store,
+    dataset: str,
+    budget: Budget,
+    without_dp: Sequence[str] | None = None,
+    *,
+    client: ClientSettings | None = None,
+) -> Balance:
     """Return the balance of a ledger; raises LedgerError if it is missing, damaged or of another unit.
 
     Args:
         without_dp: the studies that used these data without differential privacy; None reads them from `state`.
+        client: the settings that declare which ledgers cover other persons; None if none does.
     """
     chain = Ledger(state, dataset).chain()
     require_same_unit(chain.genesis, "the budget", budget)  # raises only if the ledger was opened for another unit
@@ -186,6 +204,9 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
     has_shares = committed_share is not None  # false, for example, with DP-SGD or sampled rounds
     if without_dp is None:
         without_dp = list_without_dp(state, dataset)
+    other_units = {}
+    if budget.unit == "person":
+        other_units = list_other_units(read_chains(state, Entries(state)), dataset, client)
     return Balance(
         dataset=dataset,
         budget=budget,
@@ -201,6 +222,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
         committed_share=committed_share,
         open_metrics=tuple(list_open_metrics(state, chain)),
         costs=tuple(_list_costs([*charges, *reserved], budget, has_shares)),
+        other_units=other_units,
     )
 
 
@@ -221,7 +243,8 @@ def read_balances(member: Member) -> list[Balance]:
     balances = []
     for dataset, budget in list_grants(member).items():
         tables = list_ledger_tables(member.client.settings, dataset, budget)
-        balance = read_balance(member.state, dataset, budget, list_studies_without_dp(member, tables))
+        without_dp = list_studies_without_dp(member, tables)
+        balance = read_balance(member.state, dataset, budget, without_dp, client=member.client.settings)
         balances.append(replace(balance, tables=tables))
     return balances
 

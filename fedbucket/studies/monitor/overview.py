@@ -157,7 +157,7 @@ def read_own_balances(path: Path) -> list[Balance]:
     if client.consortium:
         return read_balances(open_member(path))
     if client.budget:
-        return [read_balance(require_state(path, client), client.dataset, client.budget)]
+        return [read_balance(require_state(path, client), client.dataset, client.budget, client=client)]
     return []
 
 

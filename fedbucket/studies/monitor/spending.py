@@ -6,8 +6,9 @@ Members' ledgers are private, so the estimate uses only each study's settings an
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from fedbucket.client.consortium.other_units import describe_other_units
 from fedbucket.learners.sums.plans import spent_share
 from fedbucket.protocol.endings import DISCARDING
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
@@ -26,11 +27,13 @@ class SpendingBound:
     Attributes:
         terms: the guarantee that gives the bound its unit and δ.
         studies: the number of studies that were counted.
+        caveat: for a total per person, the studies on the same table that it leaves out.
     """
 
     epsilon: float
     terms: Guarantee
     studies: int
+    caveat: str | None = None
 
     def __str__(self) -> str:
         tenths = math.floor(10 * self.epsilon + _ROUNDING_TOLERANCE)  # a lower bound is rounded down
@@ -60,6 +63,7 @@ def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings |
     """
     costs: defaultdict[str | None, list[_Cost]] = defaultdict(list)
     without_dp: defaultdict[str | None, list[str]] = defaultdict(list)
+    units: defaultdict[str | None, dict[str, str]] = defaultdict(dict)  # of the studies that are not per person
     started = [(details.settings, _count_spent_rounds(details)) for details in studies if _has_started(details)]
     if proposed:
         started.append((proposed, proposed.total_rounds))
@@ -70,10 +74,16 @@ def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings |
             without_dp[settings.study.table].append(settings.name)
         elif rounds:
             costs[settings.study.table].append((settings.guarantee, spent_share(settings, range(rounds))))
+            if not settings.protects_persons:
+                units[settings.study.table][settings.name] = settings.guarantee.unit
     tables = costs.keys() | without_dp.keys()
     spendings = []
     for table in sorted(tables, key=lambda label: label or ""):  # None, the default table, comes first
-        total_costs = _compose_by_unit(costs[table])
+        caveat = describe_other_units(units[table])
+        totals = _compose_by_unit(costs[table])
+        total_costs = tuple(
+            replace(total, caveat=caveat) if total.terms.unit == "person" else total for total in totals
+        )
         spendings.append(TableSpending(table, total_costs, tuple(without_dp[table])))
     return spendings
 

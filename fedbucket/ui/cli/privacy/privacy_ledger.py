@@ -82,7 +82,7 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
         if member is not None and budget_by_ledger:
             ledgers = _summarize_member_ledgers(member, planned)
         else:
-            ledgers = [_summarize_ledger(settings, state, planned, without_dp)]
+            ledgers = [_summarize_ledger(settings, state, planned, without_dp, settings)]
         exempt = list_exempt(member.client, member.approvals) if member else []
         _echo_ledgers(ledgers, exempt, warning, as_json=as_json)
 
@@ -147,21 +147,30 @@ def _summarize_member_ledgers(member: Member, planned: FederationSettings | None
         tables = list_ledger_tables(client, dataset, budget_by_ledger[dataset])
         without_dp = list_studies_without_dp(member, tables)
         study_to_forecast = planned if dataset == forecast_dataset else None
-        summary = _summarize_ledger(ledger_settings, member.state, study_to_forecast, without_dp)
+        summary = _summarize_ledger(ledger_settings, member.state, study_to_forecast, without_dp, client)
         summaries.append(summary | {"tables": list(tables)})
     return summaries
 
 
 def _summarize_ledger(
-    settings: ClientSettings, state: Store, federation: FederationSettings | None, without_dp: list[str]
+    settings: ClientSettings,
+    state: Store,
+    federation: FederationSettings | None,
+    without_dp: list[str],
+    declared: ClientSettings,
 ) -> dict[str, Any]:
-    """Return a ledger's balance and charges as JSON fields, with a forecast for `federation` if that is given."""
+    """Return a ledger's balance and charges as JSON fields, with a forecast for `federation` if that is given.
+
+    Args:
+        settings: the client's settings with this ledger's name and budget.
+        declared: the settings as client.toml has them.
+    """
     chain = Ledger(state, settings.dataset).chain()
     budget = settings.budget
     if budget is None:
         raise SettingsError(settings.id, ["budget: expected a [budget] section, which sets δ"])
     charges = list(chain.charges.values())
-    balance = read_balance(state, settings.dataset, budget, without_dp)
+    balance = read_balance(state, settings.dataset, budget, without_dp, client=declared)
     summary: dict[str, Any] = {
         "client": settings.id,
         **balance.in_json,
