@@ -13,6 +13,7 @@ from fedbucket.studies.monitor.overview import read_details
 from fedbucket.studies.monitor.spending import sum_spending
 from tests.support.settings import PRIVATE, federation_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, read_json, run, text
+from tests.support.ui import visitor
 
 CAVEAT = "total per person leaves out grove.rows (ε per example): a person with several examples can lose far more"
 
@@ -40,6 +41,11 @@ class TestLedgerPerPerson:
     @pytest.mark.parametrize("line", ["privacy ledger", "studies", "approve --study persons --show"])
     def test_commands_name_the_study_per_example(self, grove, line):
         assert CAVEAT in text(run(*line.split(), grove.file("alder")))
+
+    def test_the_console_names_it(self, grove):
+        page = visitor.text(visitor.ConsoleUser(grove.file("alder")).overview())
+        assert CAVEAT in page
+        assert "left (not counting grove.rows)" in page
 
     def test_only_that_ledger_has_the_caveat(self, grove):
         first = read_json("privacy", "ledger", grove.file("alder"))
