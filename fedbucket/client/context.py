@@ -45,6 +45,7 @@ class StudyTerms:
             training.
         check_table: returns the digest of the approved table, or raises TableChanged; called before anything is sent.
         freeze_table: runs `check_table`, and then forbids any change of the table; called before every charge.
+        add_own_codes: returns the client's settings with the missing codes that the approval has fixed.
     """
 
     masking_keys: Mapping[str, str]
@@ -54,6 +55,7 @@ class StudyTerms:
     check_ledger: Callable[[], None]
     check_table: Callable[[], str] = lambda: ""
     freeze_table: Callable[[], str] = lambda: ""
+    add_own_codes: Callable[[ClientSettings], ClientSettings] = lambda settings: settings
 
 
 @dataclass(frozen=True)

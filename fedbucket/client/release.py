@@ -211,7 +211,7 @@ class _Training:
                 checkpointer=self._open_checkpoints(model, started_at),
                 is_first=is_first,
                 began_earlier=began_earlier,
-                client=client.settings,
+                client=client.study.add_own_codes(client.settings) if client.study else client.settings,
             )
             learned = client.learn(assignment)
         if statistics and not mechanism and STATISTICS not in learned.difference:

@@ -178,7 +178,7 @@ def _tabulate_counts(
 
 def _describe_criteria(settings: FederationSettings) -> Iterator[str]:
     if settings.table is not None and settings.table.include:
-        yield f"Inclusion criteria: {describe_criteria(settings.table.include)}."
+        yield f"Inclusion criteria: {describe_criteria(settings.table.include, settings.table.columns)}."
 
 
 def _list_notes(settings: FederationSettings, is_counted: bool, is_noised: bool) -> Iterator[str]:

@@ -13,6 +13,7 @@ from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Learn
 from fedbucket.client.comparisons import read_comparisons, warn_of_findings
 from fedbucket.client.preflight import PreflightResult
+from fedbucket.client.started_reading import keep_started_reading
 from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
 from fedbucket.learners.kind import Functions, ModelKind
 from fedbucket.learners.kinds import kind_of
@@ -286,7 +287,7 @@ class LocalSites:
         federation = self._federation
         cache_bytes = _CACHE_BYTES // len(federation.clients)
         access = SiteAccess(
-            federation.clients[client],
+            keep_started_reading(federation.clients[client], federation.settings, self._run.state(client)),
             federation.client_folder,
             lease_downloads(self._run, federation.clients[client]),
             cache_bytes,

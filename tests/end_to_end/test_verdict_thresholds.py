@@ -10,9 +10,12 @@ from datetime import date, timedelta
 from itertools import product
 
 import numpy as np
+import pandas as pd
+import pyreadstat
 import pytest
 
-from fedbucket.protocol.settings import FileFormat, Table, validate
+from fedbucket.client.consortium.own_codes import declare_codes
+from fedbucket.protocol.settings import ClientSettings, FileFormat, Table, validate
 from fedbucket.studies.approve.local_checks import run_local_checks
 from fedbucket.studies.approve.review import review_study
 from fedbucket.studies.members.join_request import count_for_card
@@ -75,6 +78,21 @@ def spellings_as_levels(values):
     return schema({"disease": category("cancer", "other", *values)})
 
 
+def rare_values_as_labels(values):
+    labels = {f"c{number}": value for number, value in enumerate(values)}
+    return schema({"ward": category("a", "b", *labels, level_labels=labels)})
+
+
+def spellings_as_labels(values):
+    labels = {"c": "cancer"} | {f"c{number}": value for number, value in enumerate(values)}
+    return schema({"disease": category("other", *labels, level_labels=labels)})
+
+
+def labels_of_listed_codes(values):
+    labels = {value: f"w{HALF - 1 - int(value[1:])}" for value in values[::2]}
+    return schema({"ward": category("a", "b", *values, level_labels=labels)})
+
+
 # Each dial is a function from the listed values to a schema, with the values that it may list.
 DIALS = {
     numbers_as_codes: COLUMNS["age"],
@@ -84,6 +102,9 @@ DIALS = {
     codes_that_fill_the_empty_level: COLUMNS["ward"][HALF:],
     rare_values_as_levels: COLUMNS["ward"][HALF:],
     spellings_as_levels: SPELLINGS[1:HALF],
+    rare_values_as_labels: COLUMNS["ward"][HALF:],
+    spellings_as_labels: SPELLINGS[1:HALF],
+    labels_of_listed_codes: COLUMNS["ward"][HALF:],
 }
 
 
@@ -138,6 +159,45 @@ def test_listed_values_cannot_aim_a_refusal(neighbours, dial, seed):
 
     for listed in list_edges(judge, 0, len(values)):
         assert len({judge(listed, file) for file in neighbours}) == 1, values[:listed]
+
+
+@pytest.mark.parametrize("rows", [9, 10, 19])
+def test_the_rows_of_a_code_and_its_label_are_not_added(tmp_path, rows):
+    columns = {"ward": ["main"] * 25 + ["1"] * rows + ["icu"] * (19 - rows), "y": ["0", "1"] * 22}
+    content = schema({"ward": category("1", "2", level_labels={"1": "icu"})})
+    assert is_refused(write_table(tmp_path / "without.csv", columns), content)
+    assert is_refused(write_table(tmp_path / "with.csv", columns, {"ward": "icu", "y": "1"}), content)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("dial", DIALS, ids=lambda dial: dial.__name__)
+def test_a_members_own_codes_give_no_aim_either(neighbours, dial):
+    values = np.random.default_rng(0).permutation(DIALS[dial]).tolist()
+    own_codes = {"age": ["20", "21"], "days": ["-1"], "day": ["2001-01-01"], "ward": ["w0"]}
+    declared = declare_codes(ClientSettings(id="a", data="rows.csv"), own_codes).file
+
+    def judge(listed, file=neighbours[0]):
+        return is_refused(Source.of(file, declared), dial(values[:listed]))
+
+    for listed in list_edges(judge, 0, len(values)):
+        assert len({judge(listed, file) for file in neighbours}) == 1, values[:listed]
+
+
+@pytest.mark.lengthy
+def test_limits_cannot_choose_which_labelled_cells_count(tmp_path):
+    """The limits decide how many labelled cells are numbers. The 30 others are far outside."""
+    labels = {"days": {code: f"point {code}" for code in range(10, 60)}}
+    files = []
+    for added in ([], [10], [5000]):
+        days = [*range(10, 60), *[5000] * 30, *added]
+        files.append(tmp_path / f"{len(files)}.sav")
+        frame = pd.DataFrame({"days": days, "y": np.arange(len(days)) % 2}, dtype=float)
+        pyreadstat.write_sav(frame, files[-1], variable_value_labels=labels)
+
+    def judge(high, file=files[0]):
+        return is_refused(file, schema({"days": NUMERIC | {"plausible": [0, high]}}))
+
+    assert not any(judge(high, file) for high in list_edges(judge, 11, 70) for file in files)
 
 
 @pytest.mark.parametrize("date_format", ["1%H", "%j", "1%S"])

@@ -76,6 +76,7 @@ KEYS = [
         keys.Cohort(federation, 7),
         keys.Summary(federation, 7),
         keys.Agreed(federation),
+        keys.LabelledNumbers(federation),
         keys.Release(federation, 7),
         keys.Attempt(federation, 7, 0),
         keys.Checkpoint(federation, 7, 0),
@@ -123,6 +124,9 @@ KEYS += [
         keys.KeptOffer(consortium_of(study), "births", 0),
         *(keys.Dictionary(consortium_of(study), client, 0) for client in (CLIENT, "hospital-ab")),
         keys.KeptDictionary(consortium_of(study), 0),
+        *(keys.Codes(consortium_of(study), client, 1_800_000_000) for client in (CLIENT, "hospital-ab")),
+        keys.KeptCodes(consortium_of(study), 1_800_000_000),
+        keys.ApprovedCodes(study, 1),
         keys.TableApproval(study, 1),
         keys.ApprovedDeclarations(study, 1),
         keys.ReleasedDeclarations(study),
@@ -178,7 +182,11 @@ def is_own_update(key: str) -> bool:
             return federation in STUDIES and client == CLIENT
         case keys.Announcement(federation, client, _):
             return federation in GRANTED and client == CLIENT
-        case keys.Offer(consortium, client, _, _) | keys.Dictionary(consortium, client, _):
+        case (
+            keys.Offer(consortium, client, _, _)
+            | keys.Dictionary(consortium, client, _)
+            | keys.Codes(consortium, client, _)
+        ):
             return consortium == CONSORTIUM and client == CLIENT
     return False
 
@@ -351,7 +359,7 @@ def test_event_grid_passes_only_triggering_keys(contract, side, kinds):
         if passes:
             passed.add(type(keys.parse(key)))
     # An offer, an announcement or an invalid key (NoneType) may end like an answer. The handler ignores them.
-    assert passed - {type(None), keys.Offer, keys.Dictionary, keys.Announcement} == set(kinds)
+    assert passed - {type(None), keys.Offer, keys.Dictionary, keys.Codes, keys.Announcement} == set(kinds)
     assert not f"/blobServices/default/containers/another/blobs/{KEYS[0]}".startswith(filters["begins_with"])
 
 

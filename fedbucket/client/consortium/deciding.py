@@ -10,6 +10,7 @@ from fedbucket.client.consortium.approvals import Approval, Revocation, check_ap
 from fedbucket.client.consortium.bindings import BoundTable, describe_remedy, has_released, observe_table, record_table
 from fedbucket.client.consortium.budgets import free_reservations, reserve_cost
 from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.own_codes import record_own_codes
 from fedbucket.client.ledger.ledger import Ledger, read_chains
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AlreadyExists, ConsentRefused
@@ -41,6 +42,7 @@ def record_approval(
         reviewed = table or observe_table(member, settings, with_query=False)
         # The table is recorded first, so that no approval ever exists without it.
         record_table(member, settings.name, reviewed, approval.approver)
+        record_own_codes(member.approvals, member.client.settings, settings)
     try:
         member.approvals.create(str(keys.Approval(settings.name)), approval.to_bytes())
     except AlreadyExists:
@@ -62,6 +64,7 @@ def record_table_change(member: Member, settings: FederationSettings, table: Bou
         raise ConsentRefused(f"{settings.name} has had a release, so its table can no longer be changed. {remedy}")
 
     reserve_cost(member, settings, approval)  # in the ledger that the client's settings name now
+    record_own_codes(member.approvals, member.client.settings, settings)
     record_table(member, settings.name, table, approver)
     # End the study's old reservation, in whichever other ledger it is.
     for chain in read_chains(member.state, member.client.entries):

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from fedbucket.client.consortium.member import Member
 from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.codes import ColumnCodes, MemberCodes, TableCodes
 from fedbucket.protocol.consortium.dictionaries import (
     MAX_DICTIONARY_SIZE,
     MemberDictionary,
@@ -13,16 +14,24 @@ from fedbucket.protocol.consortium.dictionaries import (
     find_newest_dictionary,
 )
 from fedbucket.protocol.consortium.records import list_member_lists
-from fedbucket.protocol.errors import AlreadyExists, LimitExceeded, StoreUnavailable
+from fedbucket.protocol.errors import AlreadyExists, LimitExceeded, NotFound, StoreUnavailable
 from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.outages import is_folder
+from fedbucket.protocol.stores import Store, exists
 
 
-def record_dictionary(member: Member, consortium: str, table: str | None, columns: Sequence[PublishedColumn]) -> None:
+def record_dictionary(
+    member: Member,
+    consortium: str,
+    table: str | None,
+    columns: Sequence[PublishedColumn],
+    codes: Sequence[ColumnCodes] | None = None,
+) -> None:
     """Sign and store a table's columns in place of any earlier ones. Without `columns`, the table is retracted.
 
     Args:
         table: the name of an offered table; None for the member's default table.
+        codes: the columns' labels and missing codes; None if they are unknown.
     """
     from fedbucket.client.consortium.private_keys import read_signing_key  # needs the extra "secure"
 
@@ -30,29 +39,69 @@ def record_dictionary(member: Member, consortium: str, table: str | None, column
     tables = [published for published in earlier.tables if published.table != table] if earlier else []
     if columns:
         tables.append(PublishedTable(table=table, columns=tuple(columns)))
-    now = int(member.clock())
+    published_at = int(member.clock())
+    if earlier is not None:  # the time names the codes, so it must rise even if the clock does not
+        published_at = max(published_at, earlier.published_at + 1)
+    while exists(member.approvals, str(keys.KeptCodes(consortium, published_at))):  # left by an interrupted call
+        published_at += 1
     dictionary = MemberDictionary(
         consortium=consortium,
         id=member.membership(consortium).id,
         client=member.id,
         tables=tuple(tables),
-        published_at=max(now, earlier.published_at) if earlier else now,  # a clock that went back must not hold it up
+        published_at=published_at,
     )
-    signature = read_signing_key(member.state, consortium).sign(dictionary.signed_text).hex()
-    content = dictionary.model_copy(update={"signature": signature}).to_bytes()
+    signing_key = read_signing_key(member.state, consortium)
+    dictionary = dictionary.model_copy(update={"signature": signing_key.sign(dictionary.signed_text).hex()})
+    content = _encode(dictionary)
+
+    earlier_codes = _read_kept_codes(member.approvals, earlier) if earlier else None
+    coded_tables = [coded for coded in earlier_codes.tables if coded.table != table] if earlier_codes else []
+    if columns and codes is not None:
+        coded_tables.append(TableCodes(table=table, columns=tuple(codes)))
+    all_codes = MemberCodes(dictionary=dictionary.signature, tables=tuple(coded_tables))
+    all_codes = all_codes.model_copy(update={"signature": signing_key.sign(all_codes.signed_text).hex()})
+    # The codes are stored first, so that no new dictionary exists without them.
+    member.approvals.create(str(keys.KeptCodes(consortium, dictionary.published_at)), _encode(all_codes))
+    newest = _find_newest_key(member.approvals, consortium)
+    member.approvals.create(str(keys.KeptDictionary(consortium, newest.number + 1 if newest else 0)), content)
+
+
+def _encode(message: MemberDictionary | MemberCodes) -> bytes:
+    content = message.to_bytes()
     if len(content) > MAX_DICTIONARY_SIZE:
         raise LimitExceeded(f"expected dictionaries of at most {MAX_DICTIONARY_SIZE:,} bytes: list fewer levels")
-    MemberDictionary.from_bytes(content, "the dictionary")  # raises if the parent would refuse it
-    newest = _find_newest_key(member, consortium)
-    member.approvals.create(str(keys.KeptDictionary(consortium, newest.number + 1 if newest else 0)), content)
+    message.from_bytes(content, "the dictionary")  # raises if the parent would refuse it
+    return content
 
 
 def read_own_dictionary(member: Member, consortium: str) -> MemberDictionary | None:
     """Return the member's newest dictionary; None if it has recorded none. Only its own buckets are read."""
-    key = _find_newest_key(member, consortium)
+    return _read_kept_dictionary(member.approvals, consortium)
+
+
+def read_own_codes(approvals: Store, consortium: str, table: str | None) -> tuple[ColumnCodes, ...] | None:
+    """Return the labels and missing codes that the member has published for a table; None if it has not."""
+    dictionary = _read_kept_dictionary(approvals, consortium)
+    codes = _read_kept_codes(approvals, dictionary) if dictionary else None
+    return codes.find_columns(table) if codes else None
+
+
+def _read_kept_dictionary(approvals: Store, consortium: str) -> MemberDictionary | None:
+    key = _find_newest_key(approvals, consortium)
     if key is None:
         return None
-    return MemberDictionary.from_bytes(member.approvals.read(str(key), limit=MAX_DICTIONARY_SIZE), str(key))
+    return MemberDictionary.from_bytes(approvals.read(str(key), limit=MAX_DICTIONARY_SIZE), str(key))
+
+
+def _read_kept_codes(approvals: Store, dictionary: MemberDictionary) -> MemberCodes | None:
+    """Return a dictionary's codes; None if an earlier version recorded it. Damaged codes raise an error."""
+    key = str(keys.KeptCodes(dictionary.consortium, dictionary.published_at))
+    try:
+        codes = MemberCodes.from_bytes(approvals.read(key, limit=MAX_DICTIONARY_SIZE), key)
+    except NotFound:
+        return None
+    return codes if codes.dictionary == dictionary.signature else None
 
 
 def has_dictionary(member: Member, consortium: str, table: str | None) -> bool:
@@ -69,6 +118,7 @@ def send_dictionary(member: Member, consortium: str) -> None:
     parent = member.open_parent(consortium)
     if is_folder(parent) and not list_member_lists(parent, consortium):  # an upload would recreate that folder
         raise StoreUnavailable(f"{parent.url} does not hold {consortium}: check that the shared folder is mounted")
+    _send_codes(member, parent, dictionary)
     newest = find_newest_dictionary(parent, consortium, member.id)
     uploaded = MemberDictionary.read(parent, str(newest)) if newest else None
     # After a restored backup, the parent can have a newer dictionary than the client.
@@ -79,6 +129,15 @@ def send_dictionary(member: Member, consortium: str) -> None:
         parent.create(str(key), dictionary.to_bytes())
 
 
-def _find_newest_key(member: Member, consortium: str) -> keys.KeptDictionary | None:
-    listing = list_keys(member.approvals, keys.KeptDictionary.prefix(consortium=consortium), keys.KeptDictionary)
+def _send_codes(member: Member, parent: Store, dictionary: MemberDictionary) -> None:
+    """Upload a dictionary's codes, unless the parent has them. An older function sends only the dictionary."""
+    key = str(keys.Codes(dictionary.consortium, member.id, dictionary.published_at))
+    codes = None if exists(parent, key) else _read_kept_codes(member.approvals, dictionary)
+    if codes is not None:
+        with suppress(AlreadyExists):
+            parent.create(key, codes.to_bytes())
+
+
+def _find_newest_key(approvals: Store, consortium: str) -> keys.KeptDictionary | None:
+    listing = list_keys(approvals, keys.KeptDictionary.prefix(consortium=consortium), keys.KeptDictionary)
     return max(listing, default=None)

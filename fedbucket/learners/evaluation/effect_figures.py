@@ -15,7 +15,7 @@ from fedbucket.learners.prediction.column_effects import Effect, PairEffect, Sit
 from fedbucket.learners.prediction.hidden_ranges import is_hidden
 from fedbucket.learners.results.exhibits import Axis, DotPlot, Figure, HeatMap, LinePlot, Mark, Point, Series
 from fedbucket.learners.results.level_order import order_levels
-from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import format_significant
 from fedbucket.protocol.settings import Table
 
@@ -91,7 +91,7 @@ def present_sites(
     if table.classes or table.has_log_link:
         values += [-_MIN_SITE_LIMIT, _MIN_SITE_LIMIT]
     axis = Axis(limits=(min(values), max(values)), reference=0.0)
-    score_names = _name_scores(table)
+    score_names = _name_scores(table, names)
     rows = tuple((effect.site, tuple(map(Mark, effect.values))) for effect in effects)
     caption = f"What each site adds to {_describe_score(table, names)}, compared with the average site"
     plot = DotPlot("Effect of the site", axis, score_names, rows)
@@ -112,8 +112,8 @@ def _plot_pair(pair: PairEffect, colour_limit: float, table: Table, names: Names
     pair = _order_pair(pair, table)
     first, second = pair.columns
     first_points, second_points = pair.at  # the values of each column at which the effect is given
-    first_labels = _label_points(table.columns[first].kind, first_points)
-    second_labels = _label_points(table.columns[second].kind, second_points)
+    first_labels = _label_points(first, table, first_points, names)
+    second_labels = _label_points(second, table, second_points, names)
     first_axis = names.with_unit(first)
     second_axis = names.with_unit(second)
     title = f"{names.label(first)} with {names.phrase(second)} (importance {format_significant(pair.importance, 2)})"
@@ -158,9 +158,10 @@ def _has_hidden_range(points: Sequence[str | float]) -> bool:
     return is_hidden(float(points[0]), float(points[-1]))
 
 
-def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
+def _label_points(name: str, table: Table, points: Sequence[str | float], names: Names) -> tuple[str, ...]:
+    kind = table.columns[name].kind
     if kind == "category":
-        return tuple(name_level(str(level)) for level in points)
+        return tuple(names.level(name, str(level)) for level in points)
     if _has_hidden_range(points):
         return tuple(_ABOVE_ZERO if point else "0" for point in points)
     if kind == "date":
@@ -172,10 +173,10 @@ def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
     return tuple(f"{point:.10g}".replace("-", "\N{MINUS SIGN}") for point in points)
 
 
-def _name_scores(table: Table) -> tuple[str, ...]:
+def _name_scores(table: Table, names: Names) -> tuple[str, ...]:
     """Return a name for each of the model's scores. A multiclass model has one per class, and any other has one."""
     if len(table.classes) > 2:
-        return table.classes
+        return tuple(names.level(table.target, level) for level in table.classes)
     return ("effect",)
 
 
@@ -191,7 +192,7 @@ def _describe_score(table: Table, names: Names) -> str:
 
 def _plot_effect(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | DotPlot:
     """Plot one column's effect: a dot per level of a category, or a curve for a number or date."""
-    score_names = _name_scores(table)
+    score_names = _name_scores(table, names)
     remark = f"importance {format_significant(effect.importance, 2)}"
     # With `missing = "column"`, a missing value has its own effect, which is `effect.otherwise`.
     if effect.otherwise and getattr(table.columns[effect.column], "missing", None) == "column":
@@ -201,7 +202,7 @@ def _plot_effect(effect: Effect, axis: Axis, table: Table, names: Names) -> Line
         remark += f"; {len(effect.at) - _MAX_LEVELS} smaller effects not shown"
     title = f"Effect of {names.phrase(effect.column)} ({remark})"
     if effect.kind == "category":
-        return DotPlot(title, axis, score_names, _list_levels(effect))
+        return DotPlot(title, axis, score_names, _list_levels(effect, names))
     if _has_hidden_range(effect.at):
         ends = {"0": effect.values[0], _ABOVE_ZERO: effect.values[-1]}
         return DotPlot(title, axis, score_names, tuple((label, tuple(map(Mark, row))) for label, row in ends.items()))
@@ -215,7 +216,7 @@ def _plot_effect(effect: Effect, axis: Axis, table: Table, names: Names) -> Line
     return LinePlot(title, x_axis, axis, tuple(series))
 
 
-def _list_levels(effect: Effect) -> tuple[tuple[str, tuple[Mark, ...]], ...]:
+def _list_levels(effect: Effect, names: Names) -> tuple[tuple[str, tuple[Mark, ...]], ...]:
     """Return a label and marks for each of the levels with the largest absolute effects.
 
     Two levels, and ordered ones, keep their order, so that opposite effects look opposite. Other levels are in
@@ -226,7 +227,7 @@ def _list_levels(effect: Effect) -> tuple[tuple[str, tuple[Mark, ...]], ...]:
     by_last_score = sorted(values_by_level, key=lambda level: -values_by_level[level][-1])
     levels = order_levels(list(values_by_level)) or by_last_score
     shown_levels = set(by_size[:_MAX_LEVELS])
-    rows = [(name_level(level), values_by_level[level]) for level in levels if level in shown_levels]
+    rows = [(names.level(effect.column, level), values_by_level[level]) for level in levels if level in shown_levels]
     if effect.otherwise:
         rows.append(("(any other)", effect.otherwise))
     return tuple((level, tuple(map(Mark, values))) for level, values in rows)

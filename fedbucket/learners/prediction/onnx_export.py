@@ -26,7 +26,8 @@ from fedbucket.tables.formats.normalising import parse_day, parse_number
 from fedbucket.tables.formats.raw import RawColumn, thousands_mark
 from fedbucket.tables.formats.sources import RawBlock
 from fedbucket.tables.rows.encoding import parse_level_indices, range_ends
-from fedbucket.tables.rows.parsing import index_levels, parse_raw
+from fedbucket.tables.rows.level_labels import index_levels
+from fedbucket.tables.rows.parsing import parse_raw
 
 _OPSET = 20  # the first version with StringSplit and RegexFullMatch
 # Both are keyed by the opset version of ai.onnx.ml that the graph needs.
@@ -183,7 +184,8 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
     The graph can only look texts up, so the spellings are enumerated. They include "1.0" to "1.000000" for the level
     "1". Schema version 2 adds lower, upper and title case, each in the Unicode forms NFC and NFD.
     """
-    levels = [*column.levels, *(declared.column(name).levels or ()), *_list_missing_codes(declared, name, column)]
+    levels = [*column.levels, *column.level_labels.values()]
+    levels += [*(declared.column(name).levels or ()), *_list_missing_codes(declared, name, column)]
     spellings = {level.strip() for level in levels}
     for level in levels:
         spellings.add(cell_to_level(level))

@@ -207,14 +207,14 @@ def _describe_model(model: RegressionModel) -> str:
     table = model.table
     survival = table.survival
     if survival is not None:
-        outcome = f"{table.target} = {survival.event} over {survival.time}"
+        outcome = f"{table.target} = {survival.event}{table.note_label(survival.event)} over {survival.time}"
         if table.has_only_curves:
             return f"Survival curves of {outcome}"
         if model.is_noised:
             return f"Proportional hazards of {outcome}, constant between the times of the grid"
         return f"Cox regression of {outcome}, stratified by site, with {survival.ties.title()}'s method for ties"
     if table.family == "binomial":
-        return f"Logistic regression of {table.target} = {table.positive_class}"
+        return f"Logistic regression of {table.target} = {table.positive_class}{table.note_label(table.positive_class)}"
     per_exposure = f" per {table.exposure}" if table.exposure else ""
     method = "Linear" if table.family == "gaussian" else "Poisson"
     return f"{method} regression of {table.target}{per_exposure}"

@@ -1,9 +1,11 @@
 """Display names for columns, category levels and rows, from the labels, units and `table.noun` in the settings."""
 
+from collections import Counter
 from dataclasses import dataclass
+from functools import cached_property
 
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.settings.tables.columns import Column
+from fedbucket.protocol.settings.tables.columns import Category, Column
 from fedbucket.wording import series
 
 _PERSON_NOUNS = {
@@ -88,9 +90,24 @@ class Names:
             return f"{self.label(name)}, {unit}"
         return self.label(name)
 
+    def level(self, name: str, level: str) -> str:
+        """Return the label of a column's level, or else the level."""
+        return self._level_names.get((name, level)) or name_level(level)
+
+    @cached_property
+    def _level_names(self) -> dict[tuple[str, str], str]:
+        """The labels by column and level. One that could be taken for another level is followed by its code."""
+        level_names = {}
+        for name, column in self.settings.table.columns.items() if self.settings.table else ():
+            if isinstance(column, Category) and column.level_labels:
+                times = Counter(column.level_labels.get(level, level) for level in column.levels)
+                for level, label in column.level_labels.items():
+                    level_names[name, level] = label if times[label] == 1 else f"{label} ({level})"
+        return level_names
+
     def condition(self, name: str, level: str) -> str:
         """Return the phrase for rows that have a level: "smoker = yes"."""
-        return f"{self.phrase(name)} = {name_level(level)}"
+        return f"{self.phrase(name)} = {self.level(name, level)}"
 
     def list_inputs(self) -> str:
         """Return a table's inputs as a phrase, or their number if they are many."""

@@ -12,7 +12,7 @@ import numpy as np
 from fedbucket.learners.prediction.hidden_ranges import is_hidden
 from fedbucket.learners.results.exhibits import Axis, Exhibit, Mark, Row, Table
 from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds, estimate_from_sd
-from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import (
     NOT_GIVEN,
     describe_count,
@@ -125,7 +125,7 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
     data = []
     for name, baseline in baselines.items():
         interval_tables.append(
-            baseline.tabulate_intervals(f"{name}-cells", f"Every cell of {name}.csv", counting_notes)
+            TableOne(baseline, names).tabulate_intervals(f"{name}-cells", f"Every cell of {name}.csv")
         )
         data.append(baseline.to_data(name, describe_counting(settings)))
     return StudyResult(
@@ -225,7 +225,7 @@ def _warn_of_clipped_groups(baseline: BaselineTable, names: Names, has_overall_c
             noise_sd = cell.outside_noise or 0.0
             noise_allowance = _GROUP_CLIPPING_SDS * noise_sd
             if cell.outside is not None and cell.outside - noise_allowance > _NOTABLE_CLIPPING:
-                shares.append(f"{format_percent(cell.outside)} for {group}")
+                shares.append(f"{format_percent(cell.outside)} for {TableOne(baseline, names).name_group(group)}")
         if shares:
             yield Notice(
                 "clipped-values",
@@ -351,7 +351,7 @@ def _list_histograms(
         for label, size in counts.items():
             exceeds_noise = size.value > 2 * noise_sd
             if len(counts) < _LONG_HISTOGRAM_BINS or exceeds_noise:
-                rows.append(_make_bin_row(label, size, is_exact=not noise_sd))
+                rows.append(_make_bin_row(names.level(name, label), size, is_exact=not noise_sd))
         if column["quantiles"]:
             notes.append(_describe_quantiles(column, is_exact=not noise_sd))
         if len(rows) < len(counts):
@@ -378,7 +378,7 @@ def _make_bin_row(label: str, size: Estimate, is_exact: bool) -> Row:
         cells = [format_count(estimate_from_sd(size.value, error=0.0))]
     else:
         cells = [f"{max(round(size.value), 0):,}", f"{low:,.0f} to {high:,.0f}"]
-    return Row(name_level(label), tuple(cells), Mark(max(size.value, 0.0), low, high))
+    return Row(label, tuple(cells), Mark(max(size.value, 0.0), low, high))
 
 
 def _describe_quantiles(column: Mapping[str, Any], is_exact: bool) -> str:

@@ -81,8 +81,8 @@ class TableOne:
         by = self.baseline.by
         if group == "all":
             return "All"
-        if by:
-            return group.replace(f"{by}: ", f"{self.names.label(by)}: ", 1)
+        if by and group.startswith(f"{by}: "):
+            return f"{self.names.label(by)}: {self.names.level(by, group.removeprefix(f'{by}: '))}"
         return group
 
     def tabulate(self, name: str, caption: str) -> Table:
@@ -103,6 +103,19 @@ class TableOne:
         notes = (*self.counting_notes, *self._list_notes())
         return Table(name, caption, tuple(head), tuple(rows), notes)
 
+    def tabulate_intervals(self, name: str, caption: str) -> Table:
+        """Return every cell with its interval. Columns keep their names, and levels get their labels."""
+        by = self.baseline.by
+        groups = list(self.baseline.groups)
+        if by:
+            groups[1:] = [f"{by}: {self.names.level(by, group.removeprefix(f'{by}: '))}" for group in groups[1:]]
+        lines = [
+            line.model_copy(update={"level": self.names.level(line.column, line.level)}) if line.level else line
+            for line in self.baseline.lines
+        ]
+        labelled = self.baseline.model_copy(update={"groups": tuple(groups), "lines": tuple(lines)})
+        return labelled.tabulate_intervals(name, caption, self.counting_notes)
+
     def figure(self) -> Figure | None:
         """Plot each level's share by group. A table without categories gets plots of its quartiles instead."""
         indices = self._choose_plotted_groups()
@@ -113,7 +126,7 @@ class TableOne:
             for line in lines:
                 if line.level and any(cell.share is not None for cell in line.cells):
                     marks = tuple(_mark_share(line.cells[index]) for index in indices)
-                    rows.append((f"{self.names.label(column)}: {line.level}", marks))
+                    rows.append((f"{self.names.label(column)}: {self.names.level(column, line.level)}", marks))
         if not rows:
             return self._plot_quartiles(indices, series)
 
@@ -162,7 +175,9 @@ class TableOne:
         is_category = "mean" not in by_statistic
         if is_category:
             yield Row(f"{label}, n (%)")
-            yield from (self._make_count_row(line.level, f"{label}: {line.level}, n (%)", line) for line in lines)
+            for line in lines:
+                level = self.names.level(column, line.level)
+                yield self._make_count_row(level, f"{label}: {level}, n (%)", line)
             return
         yield Row(self.names.with_unit(column))
         sds = by_statistic.get("standard deviation")  # only an exact table has them

@@ -102,7 +102,8 @@ class ValidationKind(ReportKind):
         section = section_of(self.table)
         outcome = repr(table.target)
         if len(table.classes) == 2:
-            outcome += f" = {table.classes[event_of(table)]!r}"
+            event = table.classes[event_of(table)]
+            outcome += f" = {event!r}{table.note_label(event)}"
         if section.time:
             outcome += f" up to {section.time!r} = {section.horizon:g}"
 

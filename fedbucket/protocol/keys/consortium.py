@@ -208,6 +208,34 @@ class KeptDictionary(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class Codes(BaseKey):
+    """The labels and missing codes of the `Dictionary` whose `published_at` is `number`, also named like a probe."""
+
+    pattern = "{consortium}/updates/{client}/_codes/probe-.{number:010d}.unmask.json"
+    consortium: str
+    client: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class KeptCodes(BaseKey):
+    """In a client's approval store: the bytes of `Codes`, which the client then uploads to the parent bucket."""
+
+    pattern = "{consortium}/codes/{number:010d}.json"
+    consortium: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class ApprovedCodes(BaseKey):
+    """In a client's approval store: its own missing codes for a study. `number` counts from 1."""
+
+    pattern = "{federation}/approvals/codes.{number:04d}.json"
+    federation: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
 class TableApproval(BaseKey):
     """In a client's approval store: a table that a person has reviewed for a study. `number` counts from 1."""
 
@@ -286,6 +314,9 @@ ConsortiumKey = (
     | KeptOffer
     | Dictionary
     | KeptDictionary
+    | Codes
+    | KeptCodes
+    | ApprovedCodes
     | TableApproval
     | ApprovedDeclarations
     | ReleasedDeclarations

@@ -16,6 +16,14 @@ class Agreed(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class LabelledNumbers(BaseKey):
+    """A mark that the client has read the labelled numbers of its SPSS or Stata file since the study's first round."""
+
+    pattern = "{federation}/decisions/labelled-numbers.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
 class Release(BaseKey):
     """The bytes of a client's answer to a round (an update or a withdrawal), stored before they are uploaded.
 
@@ -146,6 +154,7 @@ class SharedNoise(BaseKey):
 
 PrivateStateKey = (
     Agreed
+    | LabelledNumbers
     | Release
     | Unmasked
     | Fetched

@@ -10,11 +10,13 @@ from typing import Annotated, Literal
 from pydantic import Field, ValidationInfo, field_validator
 
 from fedbucket.protocol.documents import Document
-from fedbucket.protocol.settings.fields import Positive, Text
+from fedbucket.protocol.settings.fields import Positive, Text, absent_unless_used
+
+Writing = Literal["codes", "labels"]
 
 
 class FileColumn(Document):
-    """How one agreed column is written at this site. `decimal` and `date_format` override those of the file."""
+    """How one agreed column is written at this site. A setting that the file also has overrides the file's."""
 
     name: Text | None = None
     """The column's name in the file."""
@@ -29,6 +31,8 @@ class FileColumn(Document):
     """A number is converted to the agreed unit as value × factor + offset."""
     accept: bool = False
     """Use the column even if `check` finds that most of its values, or a whole class, cannot be read."""
+    written_as: Writing | None = Field(None, exclude_if=absent_unless_used)
+    """Whether the cells are a category's codes, or their labels in the study. None accepts both, if they differ."""
 
 
 class FileFormat(Document):
@@ -49,6 +53,9 @@ class FileFormat(Document):
     sheet: Text | None = None
     value_labels: bool = True
     """Whether SPSS and Stata codes are read as their labels."""
+    labelled_numbers: bool = Field(default=True, exclude_if=lambda keeps: keeps)
+    """Whether a labelled cell of such a file can keep its number. See `tables.rows.labelled_numbers`."""
+    written_as: Writing | None = Field(None, exclude_if=absent_unless_used)
     decimal: Literal[".", ","] | None = None
     thousands: Literal["", ".", ",", " ", "'"] | None = None
     date_format: Text | None = None
@@ -77,3 +84,7 @@ class FileFormat(Document):
     def column(self, name: str) -> FileColumn:
         """Return the declaration of an agreed column, or the defaults."""
         return self.columns.get(name) or FileColumn()
+
+    def find_writing(self, name: str) -> Writing | None:
+        """Return whether an agreed category is declared to hold codes or labels."""
+        return self.column(name).written_as or self.written_as

@@ -60,7 +60,7 @@ def privacy_of(settings: FederationSettings, earlier: EarlierTraining | None = N
     privacy["statement"] = str(statement)
     privacy["outside"] = dict(statement.outside)  # what ε does not cover, by subject
     if settings.table is not None:
-        criteria = describe_criteria(settings.table.include)
+        criteria = describe_criteria(settings.table.include, settings.table.columns)
         if criteria:
             privacy["inclusion_criteria"] = criteria
     privacy["epsilon_if_masks_fail"] = epsilon_if_masks_fail(settings)

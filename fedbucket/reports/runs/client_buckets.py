@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedbucket.aliases import renamed_arguments
+from fedbucket.client.consortium.own_codes import with_own_codes
 from fedbucket.client.private_state import open_state
 from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
@@ -136,12 +137,13 @@ def read_client_for(path: Path, federation: str | None) -> ClientSettings:
     The default table stays selected if no study is named, or if the private state has no copy of its settings.
     """
     client = read_client(path)
-    if federation is None or not client.tables or client.state is None:
+    if federation is None or not (client.tables or client.consortium) or client.state is None:
         return client
     state = open_state(client.state, client.identity)
     if not exists(state, str(keys.Settings(federation))):
         return client
-    return select_table(client, read_settings(state, federation))
+    settings = read_settings(state, federation)
+    return with_own_codes(select_table(client, settings), settings)
 
 
 def client_bucket(path: str, federation: str | None) -> tuple[PrunableStore, str]:

@@ -11,10 +11,12 @@ import sys
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.own_codes import with_own_codes
 from fedbucket.client.consortium.tasks import detect_installed, find_task, list_task_files, read_installed
 from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.holdout_key import preview_holdout_key
@@ -34,6 +36,7 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings, Tabl
 from fedbucket.protocol.weights.file import open_weights
 from fedbucket.protocol.weights.layout import Layout, layout_of
 from fedbucket.studies.approve.declared_size import describe_size_below_card, describe_size_below_rows
+from fedbucket.studies.check.own_labels import compare_own_labels
 from fedbucket.studies.check.preflight import Outcome, Preflight, run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_counts
 from fedbucket.studies.check.table_findings import TableFindings
@@ -98,10 +101,11 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     table_name = find_table_name(member.client.settings, settings)
     if table_name is None or describe_size_below_card(member, settings):  # the review reports either as a refusal
         return LocalChecks(task_problem=_check_task(member, folder, settings), data="unchecked")
-    client = member.client.settings.with_table(table_name)
+    client = with_own_codes(member.client.settings.with_table(table_name), settings)
 
     with private_scratch(choose_download_scratch(client)) as cache:
         checks = _check_data(member, client, folder, settings, task_path, cache)
+        checks = _add_label_notices(checks, compare_own_labels(client, settings))
         preflight = _try_task(client, folder, settings, task_path, cache, checks.data)
         notices = list(checks.notices)
         if checks.data in {"fits", "unchecked"}:
@@ -124,7 +128,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         task_problem=_check_task(member, folder, settings),
         details=[place_headings(detail, table_name) for detail in details],
         preflight=preflight.outcome if preflight else None,
-        notices=[replace(notice, detail=place_headings(notice.detail, table_name)) for notice in notices],
+        notices=[notice.reworded(partial(place_headings, table=table_name)) for notice in notices],
         weights=_count_noised(settings, model),
     )
 
@@ -251,6 +255,14 @@ def _check_data(
         notices=_list_table_notices(findings),
         quartiles=findings.checked.quartiles,
     )
+
+
+def _add_label_notices(checks: LocalChecks, notices: list[Notice]) -> LocalChecks:
+    """Add the differences between the study's labels and the member's. A conflict makes the data unfit."""
+    conflicts = [notice for notice in notices if notice.code == "data-unfit"]
+    doubts = [notice for notice in notices if notice.code != "data-unfit"]
+    data = "unfit" if conflicts else checks.data
+    return replace(checks, data=data, notices=[*conflicts, *checks.notices, *doubts])
 
 
 def _list_table_notices(findings: TableFindings) -> list[Notice]:

@@ -23,7 +23,7 @@ from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.studies.approve.local_checks import LocalChecks
 from fedbucket.studies.approve.review import Payment, Review
 from fedbucket.studies.approve.review_notices import list_review_notices, warn_of_custom_code
-from fedbucket.studies.approve.study_text import describe_agreed_names
+from fedbucket.studies.approve.study_text import BRIEF_CODES, describe_agreed_names, describe_level_labels
 from fedbucket.studies.budget.balances import Balance
 from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
 from fedbucket.wording import capitalize_first, count, format_compact, full_stop, join_first_few, series
@@ -147,9 +147,9 @@ def _describe_question(settings: FederationSettings) -> SummaryLine:
     if table is None:
         names = describe_agreed_names(settings, _MAX_NAMED_COLUMNS)
         return SummaryLine("", question, ("The code decides what is read.", *names))  # "": no emphasised start
-    notes = list(_name_columns(table))
+    notes = [*_name_columns(table), *describe_level_labels(table, BRIEF_CODES)]
     if table.include:
-        notes.append(f"Only rows where {describe_criteria(table.include)}.")
+        notes.append(f"Only rows where {describe_criteria(table.include, table.columns)}.")
     return SummaryLine("", question, tuple(notes))
 
 

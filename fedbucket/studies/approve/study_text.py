@@ -14,11 +14,12 @@ from fedbucket.protocol.privacy.absence_cost import describe_absence_cost
 from fedbucket.protocol.privacy.earlier_training import EarlierTraining, state_model_privacy
 from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_both_totals
 from fedbucket.protocol.privacy.statement import NO_PRIVACY, list_subjects
-from fedbucket.protocol.settings import FederationSettings, Guarantee
+from fedbucket.protocol.settings import Category, FederationSettings, Guarantee, Table
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.wording import join_first_few
 
 SHEET_NAMES = 30  # the most names in one list that still let the sheet fit one page
+BRIEF_CODES = 3  # a short text gives the labels of this many codes, in this many columns
 _SHEET_TIMES = SHEET_NAMES // 3  # the maximum number of a survival model's time points that the sheet lists
 _MAX_EXPLAINED_EPSILON = 20  # beyond this, the factor e^ε is too large to mean anything to a reader
 _UNITS = {"example": "one row", "person": "one person's rows", "client": "one organisation's data"}
@@ -89,8 +90,9 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
     most_names = SHEET_NAMES if brief else len(names)
     inputs = join_first_few(names, most_names) or "none"
     yield f"Target {table.target!r}. Inputs: {inputs}."
+    yield from describe_level_labels(table, BRIEF_CODES if brief else None)
     if table.include:
-        yield f"Inclusion criteria: {describe_criteria(table.include)}. Other rows are not used."
+        yield f"Inclusion criteria: {describe_criteria(table.include, table.columns)}. Other rows are not used."
     survival = table.survival
     if survival is not None:
         most_times = _SHEET_TIMES if brief else len(survival.grid)
@@ -101,6 +103,16 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
         yield f"The statistics are grouped by {table.baseline.by!r}."
     if table.person:
         yield f"{table.person!r} groups a person's rows. Its values are never sent."
+
+
+def describe_level_labels(table: Table, most_columns: int | None = None) -> Iterator[str]:
+    """Yield what each column's codes mean, the target's first. `most_columns` also shortens each list."""
+    names = sorted(table.columns, key=lambda name: name != table.target)
+    columns = [(name, table.columns[name]) for name in names]
+    labelled = [(name, column) for name, column in columns if isinstance(column, Category) and column.level_labels]
+    for name, column in labelled[:most_columns]:
+        pairs = [f"{level} = {label!r}" for level, label in column.level_labels.items()]
+        yield f"In {name!r}, {join_first_few(pairs, most_columns or SHEET_NAMES)}."
 
 
 def _describe_privacy(settings: FederationSettings, earlier: EarlierTraining | None) -> Iterator[str]:

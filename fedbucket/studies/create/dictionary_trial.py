@@ -6,7 +6,7 @@ enter a real study.
 
 import math
 import tomllib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -79,7 +79,7 @@ def draft_from_dictionary(
     count_examples = partial(_count_examples, sizes, are_declared=are_declared)
     proposal, text, private_keys = draft_federation(path, proposal, request, scope, options, count_examples)
     settings = validate(FederationSettings, tomllib.loads(text), str(path / "federation.toml"))
-    proposal, text = _finish_table(proposal, text, dictionary)
+    proposal, text = _finish_table(proposal, text)
     table = proposal.table
     if settings.table is not None and settings.table.learned:
         settings = settings.model_copy(update={"table": table})
@@ -225,11 +225,11 @@ def _count_made_up_rows(table: Table, size: int, *, are_declared: bool) -> int:
     return min(rows, _MAX_CELLS // len(table.columns))
 
 
-def _finish_table(proposal: SchemaProposal, text: str, dictionary: Dictionary) -> tuple[SchemaProposal, str]:
-    """Remove a network's placeholder ranges, which `learned` lists, and explain the codes in comments."""
+def _finish_table(proposal: SchemaProposal, text: str) -> tuple[SchemaProposal, str]:
+    """Remove a network's placeholder ranges, which `learned` lists."""
     drafted = proposal.table
     table = with_ranges(drafted, dict.fromkeys(drafted.learned)).model_copy(update={"learned": ()})
-    section = format_table_section(table, proposal.ignored) + "".join(_explain_codes(dictionary, table.columns))
+    section = format_table_section(table, proposal.ignored)
     text = text.replace(format_table_section(drafted, proposal.ignored), section)
     notices = list(proposal.notices)
     if drafted.learned:
@@ -240,11 +240,3 @@ def _finish_table(proposal: SchemaProposal, text: str, dictionary: Dictionary) -
         )
         notices.append(notice)
     return replace(proposal, table=table, notices=tuple(notices)), text
-
-
-def _explain_codes(dictionary: Dictionary, names: Collection[str]) -> Iterator[str]:
-    for name in names:
-        entry = dictionary.entries.get(name)
-        if entry is not None and entry.kind == "category" and entry.level_labels:
-            meanings = [f"{level!r} {label!r}" for level, label in entry.level_labels.items()]
-            yield f"# The codes of {name!r}: {', '.join(meanings)}\n"

@@ -6,6 +6,7 @@ from typing import Any
 import tomlkit
 
 from fedbucket.protocol.settings import Table
+from fedbucket.tables.detect.file_section import toml_value
 
 _NAMES_PER_LINE = 6
 _INTEGER_LIMIT = 1e15  # below this, a float that is a whole number is written as an integer
@@ -130,7 +131,9 @@ def _format_key(name: str) -> str:
 
 
 def _format_value(value: Any) -> str:
-    """Return a string, a number or a list of them as TOML; whole numbers have no decimal point."""
+    """Return a value as one line of TOML; whole numbers have no decimal point."""
+    if isinstance(value, dict):
+        return toml_value(value)
     return str(tomlkit.item(_shorten_numbers(value)).as_string())
 
 

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from fedbucket.client import consent
 from fedbucket.client.consortium.approvals import find_approval
+from fedbucket.client.consortium.own_codes import with_own_codes
 from fedbucket.client.consortium.tasks import Installed, find_task
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.keys import consortium_of
@@ -46,7 +47,7 @@ def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
         budget = Budget(
             unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=guarantee.epsilon, delta=guarantee.delta
         )
-    return store, study_settings(member, settings, task, budget)
+    return store, with_own_codes(study_settings(member, settings, task, budget), settings)
 
 
 def open_agreed_study(path: Path, name: str) -> tuple[Store, ClientSettings]:

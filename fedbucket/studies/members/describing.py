@@ -2,16 +2,19 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.consortium.dictionaries import PublishedColumn
 from fedbucket.protocol.errors import FedbucketError, TaskError
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FileFormat, Table
 from fedbucket.studies.members.joining import Draft
 from fedbucket.tables.dictionaries.entries import Dictionary
+from fedbucket.tables.dictionaries.label_conflicts import compare_labels
 from fedbucket.tables.dictionaries.proposal import tidy_columns
-from fedbucket.tables.dictionaries.publication import list_published_columns
+from fedbucket.tables.dictionaries.publication import list_published_codes, list_published_columns
 from fedbucket.tables.formats.normalising import level_key, match_name
 from fedbucket.tables.formats.sources import Source, locate_columns, read_names
 from fedbucket.wording import join_first_few
@@ -26,15 +29,20 @@ _FROM_DATA = Notice(
 
 @dataclass(frozen=True)
 class Publication:
-    """The columns to publish, the names of those that are left out, and the warnings to show first."""
+    """The columns to publish, the names of those that are left out, the warnings to show first, and the codes."""
 
     columns: tuple[PublishedColumn, ...]
     left_out: tuple[str, ...]
     notices: tuple[Notice, ...]
+    codes: tuple[ColumnCodes, ...] = ()
 
 
-def prepare_publication(dictionary: Dictionary, draft: Draft) -> Publication:
-    """Return what a dictionary of the draft's table would publish; raises TaskError if that is nothing."""
+def prepare_publication(dictionary: Dictionary, draft: Draft, invited: Table | None = None) -> Publication:
+    """Return what a dictionary of the draft's table would publish; raises TaskError if that is nothing.
+
+    Args:
+        invited: the invitation's schema. It is no study yet, so a conflict with its labels is only a warning.
+    """
     dictionary = tidy_columns(dictionary, named=())
     declared_person = draft.table_settings.person
     person = match_name(declared_person, dictionary.entries) if declared_person else dictionary.person
@@ -42,12 +50,16 @@ def prepare_publication(dictionary: Dictionary, draft: Draft) -> Publication:
     if not dictionary.usable:
         raise TaskError(f"{dictionary.source}: expected a column of numbers, levels or dates, got none to publish")
     names = [column.name for column in columns]
-    notices = [*dictionary.notices, *_warn_of_absent_columns(names, draft), *_warn_of_missing_codes(dictionary, draft)]
+    notices = [*dictionary.notices, *_warn_of_absent_columns(names, draft)]
     notices += _warn_of_mapped_levels(dictionary, draft)
+    codes = list_published_codes(dictionary, person)
+    if invited is not None:
+        differences = compare_labels(invited, codes, draft.table_settings.file or FileFormat())
+        notices += [replace(notice, code="data-doubt") for notice in differences]
     if dictionary.earlier is not None:
         notices.append(_FROM_DATA)
     left_out = tuple(name for name in dictionary.entries if name not in names)
-    return Publication(tuple(columns), left_out, tuple(notices))
+    return Publication(tuple(columns), left_out, tuple(notices), tuple(codes))
 
 
 def _warn_of_absent_columns(names: list[str], draft: Draft) -> Iterator[Notice]:
@@ -63,29 +75,13 @@ def _warn_of_absent_columns(names: list[str], draft: Draft) -> Iterator[Notice]:
         yield Notice("data-doubt", sentence, remedy="Remove them from the dictionary, or studies will ask for them.")
 
 
-def _warn_of_missing_codes(dictionary: Dictionary, draft: Draft) -> Iterator[Notice]:
-    """Warn of missing codes that a study from the published columns would read as numbers or dates."""
-    declared = Source.of("", draft.table_settings.file).declared
-    undeclared = []
-    for name, entry in dictionary.usable.items():
-        known_keys = {"", *map(level_key, (*declared.missing, *declared.column(name).missing))}
-        codes = [code for code in entry.missing_codes if level_key(code) not in known_keys]
-        if codes:
-            undeclared.append(f"{', '.join(codes)} in {name!r}")
-    if undeclared:
-        yield Notice(
-            "data-doubt",
-            f"Missing codes are not published, so a study may read these as values: {'; '.join(undeclared)}.",
-            remedy=f"Declare them as `missing` in [file.columns.NAME] of {draft.path}.",
-        )
-
-
 def _warn_of_mapped_levels(dictionary: Dictionary, draft: Draft) -> Iterator[Notice]:
     """Warn of published levels that no study sees, because the member maps them to others."""
     declared = Source.of("", draft.table_settings.file).declared
     for name, entry in dictionary.usable.items():
         mapping = declared.column(name).levels or {}
         replaced_keys = set(map(level_key, mapping)) - set(map(level_key, mapping.values()))
+        replaced_keys -= set(map(level_key, entry.level_labels))  # their labels say what they stand for
         replaced = [repr(level) for level in entry.levels if level_key(level) in replaced_keys]
         if replaced:
             yield Notice(

@@ -1,10 +1,11 @@
 """What the coordinator knows of the members' tables: their declared sizes, and any dictionaries."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from fedbucket.protocol.consortium.codes import read_codes
 from fedbucket.protocol.consortium.dictionaries import MemberDictionary, read_dictionaries
 from fedbucket.protocol.consortium.offers import read_offers, select_offers
 from fedbucket.protocol.consortium.records import Members
@@ -44,6 +45,11 @@ class SharedTable:
         return [member for member in self.examples if member not in self.dictionaries]
 
     @property
+    def without_codes(self) -> list[str]:
+        """The members whose dictionary lacks its labels and missing codes, as one of an earlier version does."""
+        return [member for member, dictionary in self.dictionaries.items() if not dictionary.has_codes]
+
+    @property
     def publish_command(self) -> str:
         """The command with which a member publishes its dictionary."""
         table_option = f" --table {self.name}" if self.name else ""
@@ -54,14 +60,14 @@ def list_shared_tables(store: Store, members: Members) -> list[SharedTable]:
     """Return the members' default tables, and then the offered ones by name."""
     published = read_dictionaries(store, members)
     cards = {member.id: member.examples for member in sorted(members.members, key=lambda member: member.id)}
-    tables = [SharedTable(None, cards, {}, _select_dictionaries(published, None))]
+    tables = [SharedTable(None, cards, {}, _select_dictionaries(store, members, published, None))]
     all_offers = read_offers(store, members)
     for name in sorted({offer.table for offer in all_offers}):
         offers = select_offers(all_offers, name)
         examples = {member: offer.examples for member, offer in offers.items()}
         persons = {member: offer.persons for member, offer in offers.items() if offer.persons}
         offered = {member: dictionary for member, dictionary in published.items() if member in offers}
-        tables.append(SharedTable(name, examples, persons, _select_dictionaries(offered, name)))
+        tables.append(SharedTable(name, examples, persons, _select_dictionaries(store, members, offered, name)))
     return tables
 
 
@@ -85,6 +91,10 @@ def read_common_columns(store: Store, members: Members, name: str | None) -> Dic
     if table.undescribed:
         sentence = f"No dictionary shows whether {join_first_few(table.undescribed, _MAX_LISTED)} have these columns."
         notices.append(Notice("unlike-dictionary", sentence, remedy=f"Ask them to run `{table.publish_command}`."))
+        # Their codes are unknown, and another member's missing code can be a value of theirs.
+        entries = {name: replace(entry, missing_codes=()) for name, entry in dictionary.entries.items()}
+        dictionary = replace(dictionary, entries=entries)
+    notices += warn_of_unknown_codes([*table.without_codes, *table.undescribed])
     sizes = {**table.examples, **table.persons} if dictionary.person else table.examples
     return replace(dictionary, examples=sizes, table=name, notices=tuple(notices))
 
@@ -109,12 +119,29 @@ def warn_of_dictionaries(store: Store, members: Members, settings: FederationSet
         return
     published = read_dictionaries(store, members)
     on_roster = {member: dictionary for member, dictionary in published.items() if member in settings.roster}
-    yield from compare_with_study(settings.table, _select_dictionaries(on_roster, settings.study.table))
+    dictionaries = _select_dictionaries(store, members, on_roster, settings.study.table)
+    yield from compare_with_study(settings.table, dictionaries)
+    yield from warn_of_unknown_codes([member for member, own in dictionaries.items() if not own.has_codes])
 
 
-def _select_dictionaries(published: Mapping[str, MemberDictionary], table: str | None) -> dict[str, Dictionary]:
+def warn_of_unknown_codes(members: Sequence[str]) -> Iterator[Notice]:
+    """Yield a warning if there are members whose labels and missing codes are unknown."""
+    if members:
+        yield Notice(
+            "unlike-dictionary",
+            f"The labels and missing codes of {join_first_few(members, _MAX_LISTED)} are unknown.",
+            "A code may mean something else there, and a missing code such as 999 may be read as a value.",
+            "Ask them to publish their dictionaries with fedbucket 0.10.0 or later.",
+        )
+
+
+def _select_dictionaries(
+    store: Store, members: Members, published: Mapping[str, MemberDictionary], table: str | None
+) -> dict[str, Dictionary]:
     dictionaries = {}
     for member, dictionary in published.items():
+        codes = read_codes(store, members, dictionary)
+        table_codes = codes.find_columns(table) if codes else None
         with suppress(TaskError):  # it does not describe this table, or fedbucket did not write it
-            dictionaries[member] = read_published_columns(member, dictionary.find_columns(table))
+            dictionaries[member] = read_published_columns(member, dictionary.find_columns(table), table_codes)
     return dictionaries

@@ -50,7 +50,8 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
 
 def _describe_column(column: Numeric | Category | Date) -> str:
     if isinstance(column, Category):
-        return f"categories {', '.join(map(repr, column.levels))}"
+        labels = "".join(f"; {level!r} means {label!r}" for level, label in column.level_labels.items())
+        return f"categories {', '.join(map(repr, column.levels))}{labels}"
     text: str = column.kind
     if column.range:
         low, high = column.range

@@ -17,6 +17,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.blocks.tally import Tally
+from fedbucket.tables.checks.label_doubts import LabelReading, list_label_readings, select_labelled
 from fedbucket.tables.checks.number_profile import NumberProfile
 from fedbucket.tables.checks.row_groups import RowGroups
 from fedbucket.tables.checks.text_counts import TextCounts
@@ -85,6 +86,8 @@ class Checked(Document):
         has_only_empty_lines: whether the file has lines below its header, but none with a value.
         empty_rows: the lines without any value that a statistics study without `skip_empty_lines` takes for rows.
         profiles: for each numeric or date column, a summary of its values, including those of excluded rows.
+        label_readings: for each column of an SPSS or Stata file, how its labelled codes are read.
+        labelled: the part of each column's counts that its labelled cells contribute.
     """
 
     missing_columns: tuple[str, ...]
@@ -111,6 +114,8 @@ class Checked(Document):
     has_only_empty_lines: bool = Field(default=False, exclude=True)
     empty_rows: int = Field(0, exclude=True)
     profiles: dict[str, InstanceOf[NumberProfile]] = Field(default_factory=dict, exclude=True, repr=False)
+    label_readings: dict[str, dict[str, InstanceOf[LabelReading]]] = Field(default_factory=dict, exclude=True)
+    labelled: dict[str, CheckedColumn] = Field(default_factory=dict, exclude=True)
 
     @property
     def indistinguishable(self) -> int:
@@ -203,6 +208,8 @@ class _CellCounts:
             if isinstance(column, Category)
         }
         self._texts = {name: TextCounts(len(rows) - 1) for name, rows in self._levels.items() if table.version > 1}
+        self._label_readings: dict[str, dict[str, LabelReading]] = {name: {} for name in table.columns}
+        self._labelled = {name: Counter[str]() for name in table.columns}
         self._raw_durations: set[str] = set()
         self._profiles = {name: NumberProfile() for name in table.columns if name not in self._levels}
 
@@ -217,6 +224,11 @@ class _CellCounts:
                 separate_negatives = self._table.has_log_link or self._table.never_negative
             invalid = _count_invalid_cells(column, block[name], self._strays[name], possible_range, separate_negatives)
             self._invalid[name].update(invalid)
+            labelled = select_labelled(block[name])
+            if labelled is not None:
+                self._label_readings[name] |= list_label_readings(labelled)
+                invalid = _count_invalid_cells(column, labelled, Counter(), possible_range, separate_negatives)
+                self._labelled[name].update(invalid)
             if isinstance(column, Category):
                 indices = parse_level_indices(column, block[name])
                 self._levels[name] += np.bincount(indices, minlength=len(column.levels) + 1)
@@ -243,6 +255,8 @@ class _CellCounts:
             "strays": strays,
             "levels": levels,
             "most_alike": {name: texts.summarise() for name, texts in self._texts.items()},
+            "label_readings": self._label_readings,
+            "labelled": {name: CheckedColumn(**counts) for name, counts in self._labelled.items()},
             "profiles": self._profiles,
             "raw_durations": tuple(sorted(self._raw_durations)),
         }

@@ -20,6 +20,7 @@ from fedbucket.protocol.visible import escape_invisible
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.checks.checking import Checked, check
 from fedbucket.tables.checks.coding_doubts import list_coding_doubts
+from fedbucket.tables.checks.label_doubts import describe_catalogue
 from fedbucket.tables.checks.misreading import describe_merged_code, list_unsupported_dates
 from fedbucket.tables.detect.detection import Detection, detect
 from fedbucket.tables.detect.file_section import column_heading, toml_value
@@ -85,6 +86,7 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     problems = [*list_unsupported_dates(table, declared), *list_format_problems(detection, checked)]
     doubts = dict(list_coding_doubts(detection, checked, table))
     doubt_texts = [f"{name!r} {text}" for name, text in doubts.items()]
+    doubt_texts += filter(None, [describe_catalogue(Path(source))])
     notes = [*doubt_texts, *_list_merged_codes(detection, table)]
     if table.target in checked.columns:
         notes += describe_negative_amounts(table, checked.columns[table.target].negative)

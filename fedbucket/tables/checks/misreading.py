@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from fedbucket.protocol.settings import Category, Date, FileFormat, Table
 from fedbucket.tables.detect.file_section import column_heading, toml_value
 from fedbucket.tables.formats.normalising import follows_format, level_key, list_literal_codes
-from fedbucket.tables.rows.parsing import index_levels
+from fedbucket.tables.rows.level_labels import index_levels
 
 
 def list_unsupported_dates(table: Table, declared: FileFormat) -> Iterator[str]:

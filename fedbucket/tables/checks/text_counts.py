@@ -28,6 +28,9 @@ class TextCounts:
         is_unlisted = cells.values == self._levels
         readings = np.empty(len(texts), np.int64)
         readings[indices] = np.where(is_unlisted & cells.missing, _MISSING, cells.values)
+        for index, code in enumerate(cells.raw.list_label_codes()):
+            if code is not None and readings[index] == self._levels:  # a value label is never a stray
+                readings[index] = _MISSING
         rows_by_text = np.bincount(indices, minlength=len(texts))
         for text, rows, reading in zip(texts, rows_by_text.tolist(), readings.tolist(), strict=True):
             if rows and (text in self._rows or len(self._rows) < _MAX_TEXTS):

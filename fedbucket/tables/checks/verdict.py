@@ -11,6 +11,8 @@ schema under which one person's row changes the decision. So a refusal depends o
   judged at all if the schema chooses which of its cells count: by missing codes, or by an unusual date format.
 - how many lines are malformed, and how many cells contradict the declaration.
 
+A cell with a value label of its file always counts as fit, because such labels often derive from the rows.
+
 The *strict* check, `fitness.assess`, is not limited to these counts. Any other problem that it finds becomes a warning
 for the person who approves the study.
 """
@@ -22,7 +24,7 @@ from pathlib import Path
 
 from fedbucket.protocol.errors import LimitExceeded, TaskError
 from fedbucket.protocol.settings import Category, Date, FileFormat, Table
-from fedbucket.tables.checks.checking import Checked, check
+from fedbucket.tables.checks.checking import Checked, CheckedColumn, check
 from fedbucket.tables.checks.fitness import (
     FREQUENT,
     Fitness,
@@ -155,16 +157,23 @@ def count_labelled_rows(checked: Checked, table: Table) -> int:
     It counts the rows with any value in the target, or all rows if the schema changes what counts as missing.
     """
     target = table.columns[table.target]
-    levels = target.levels if isinstance(target, Category) else ()
+    levels = (*target.levels, *target.level_labels.values()) if isinstance(target, Category) else ()
     lists_missing_marker = not all(map(level_key, levels))  # such as "NA"
     if target.missing_codes or lists_missing_marker:
         return checked.rows
-    return checked.rows - checked.columns[table.target].missing
+    return checked.rows - _count_without_labels(checked, table.target).missing
+
+
+def _count_without_labels(checked: Checked, name: str) -> CheckedColumn:
+    """Return a column's counts as if every labelled cell were fit, whatever the schema's limits make of it."""
+    labelled = checked.labelled.get(name, CheckedColumn())
+    return CheckedColumn(**{field: rows - getattr(labelled, field) for field, rows in checked.columns[name]})
 
 
 def _list_unusable_columns(checked: Checked, table: Table) -> Iterator[str]:
     """Yield the columns for which the table is refused, using only the counts that the module's docstring allows."""
-    for name, counts in checked.columns.items():
+    for name in checked.columns:
+        counts = _count_without_labels(checked, name)
         if name in table.non_negative:  # a survival time, an exposure or a count
             is_unusable = counts.outside + counts.unreadable >= FREQUENT  # `outside` counts the cells out of range
         elif name == table.risk_column and counts.outside >= FREQUENT:  # predicted risks outside 0 to 1

@@ -7,18 +7,21 @@ read, so it runs only while a study is prepared or a file is checked, and never 
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date
 from typing import Any, NamedTuple
 
+from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, FileFormat, Table
+from fedbucket.tables.detect.label_headers import declare_labelled_names
 from fedbucket.tables.detect.layout import detect_header, survey_rows
 from fedbucket.tables.detect.missing_codes import find_missing_codes
 from fedbucket.tables.detect.survey import Survey
 from fedbucket.tables.formats.normalising import decimal_evidence, level_key, parse_day, parse_number
 from fedbucket.tables.formats.raw import thousands_mark
 from fedbucket.tables.formats.sources import Source, locate_columns, read_names
-from fedbucket.tables.rows.parsing import index_levels
+from fedbucket.tables.rows.level_labels import index_levels
 
 MOSTLY = 0.95  # the share of a column's values that must parse for it to count as numeric or as dates
 DAY_FIRST = "%d/%m/%Y"
@@ -101,6 +104,9 @@ def detect(
         return [name for name, matches in positions.items() if len(matches) == 1]
 
     proposed = detect_header(source, agreed)
+    if table is not None:
+        with suppress(TaskError):  # the survey corrects the layout, or reports it
+            proposed = declare_labelled_names(proposed, table)
     if survey is None or proposed.declared.model_dump() != source.declared.model_dump():
         proposed, survey = survey_rows(proposed, select, files)
     detection = Detection(proposed, survey, least_cells=least_cells)

@@ -44,6 +44,7 @@ class Survey:
         is_large: whether the table is too large for memory. Each row is then equally likely to be in a column's sample.
         files: the number of files that are surveyed together. The limit on distinct values is divided among them.
         nines: by sampled column, its texts such as "9999". A sample could miss such a code for a missing value.
+        label_codes: by column of an SPSS or Stata file, the code of each value label that occurs.
     """
 
     values: dict[str, Counter[str]]
@@ -57,6 +58,7 @@ class Survey:
     is_large: bool = False
     files: int = 1
     nines: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
+    label_codes: dict[str, dict[str, str]] = field(default_factory=dict, kw_only=True)
     _rates: dict[str, float] = field(default_factory=dict)  # each column's sampling rate, for a large table
     _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
     _present: dict[str, Counter[str]] = field(default_factory=dict)  # caches the results of `present`
@@ -140,6 +142,10 @@ class Survey:
             self.categories.add(name)
         if cells.level_order:
             self.orders.setdefault(name, set()).add(tuple(cells.level_order))
+        codes = cells.list_label_codes()
+        if codes:
+            pairs = zip(cells.distinct()[0], codes, strict=True)
+            self.label_codes.setdefault(name, {}).update((label, code) for label, code in pairs if code is not None)
         days = cells.durations()
         if days is None:
             return cells

@@ -1,5 +1,6 @@
 """Read a codebook that a person has typed: one row per column, with its name, type, levels, limits and unit."""
 
+import math
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -10,7 +11,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.tables.dictionaries import typed_values
 from fedbucket.tables.dictionaries.entries import Dictionary, Entry, build_dictionary
 from fedbucket.tables.dictionaries.scales import NEEDS_LIMITS, complete_scale, has_only_anchors
-from fedbucket.tables.dictionaries.sheets import Row, Sheet, find_sheet
+from fedbucket.tables.dictionaries.sheets import Row, Sheet, find_sheet, heading_key
 from fedbucket.tables.dictionaries.type_names import TYPES, match_type, match_type_name
 from fedbucket.tables.dictionaries.typed_values import Limits
 from fedbucket.tables.formats.normalising import parse_number
@@ -59,6 +60,7 @@ _YES = re.compile(r"y|yes|true|1|x|✓", re.IGNORECASE)
 _NO = re.compile(r"n|no|none|false|0", re.IGNORECASE)
 _ALLOWS_MISSING = re.compile(r"yes|no|y|n|none|true|false|blank|empty|.*%\)?", re.IGNORECASE)  # a remark, and no code
 _MAY_COUNT = re.compile(r"\d[\d.,']*( ?/ ?\d[\d,]*)?")  # such as 0, 1,200 or 12/500
+_STATISTICS = frozenset({"n", "count", "mean", "median", "sd", "std", "unique", "unique values", "distinct"})
 _USUAL_CODES = re.compile(r"(?:(?:9+|9+[78]|77+|88+)(?:[.,/]|$))+")
 _DATE_FIELDS = {"YYYY": "%Y", "MM": "%m", "DD": "%d"}
 _DATE_PATTERN = re.compile(r"(YYYY|MM|DD)[./-]?(MM|DD)[./-]?(YYYY|MM|DD)")
@@ -91,13 +93,14 @@ def read_codebook(source: str, sheet: Sheet) -> Dictionary:
     rows = _join_continuations(source, sheet.rows)
     is_unclear = "missing" not in sheet.roles
     may_count = is_unclear and any(_is_unusual_code(row["missing?"]) for row in rows)
+    is_summary = not _STATISTICS.isdisjoint(map(heading_key, sheet.unread))  # its limits are those of one sample
     for row in rows:
         if is_unclear:
             row = replace(row, cells={**row.cells, "missing": row["missing?"]})
         try:
             entries.append(_read_entry(row, has_decimal_commas))
             if may_count:
-                _refuse_possible_count(row, has_decimal_commas)
+                _refuse_possible_count(row, has_decimal_commas, is_summary)
         except ValueError as error:
             raise TaskError(f"{source}, line {row.line}: {row['name']!r}: {error}") from error
         if match_type(row["type"]) == "person":
@@ -115,13 +118,13 @@ def _is_unusual_code(cell: str) -> bool:
     return _MAY_COUNT.fullmatch(cell) is not None and _USUAL_CODES.fullmatch(cell) is None
 
 
-def _refuse_possible_count(row: Row, has_decimal_commas: bool) -> None:
+def _refuse_possible_count(row: Row, has_decimal_commas: bool, is_summary: bool) -> None:
     """Raise ValueError if the number under "missing" could be a value. As a code, a count would erase that value."""
     if not _MAY_COUNT.fullmatch(row["missing"]):
         return
     entry = _read_entry(replace(row, cells={**row.cells, "missing": ""}), has_decimal_commas)
     codes = typed_values.parse_missing_codes(row["missing"], has_decimal_commas)
-    if any(_may_be_value(entry, code) for code in codes):
+    if is_summary or any(_may_be_value(entry, code) for code in codes):
         raise ValueError(
             f"is {row['missing']!r} a code for a missing value, or a count of missing values? Change the heading to "
             "'missing codes' or to 'missing count'"
@@ -230,7 +233,8 @@ def _read_flag(row: Row, role: str) -> bool:
 
 
 def _read_limits(row: Row, has_decimal_commas: bool) -> Limits:
-    if row["limits"]:
+    is_width = not math.isnan(parse_number(row["limits"])) and bool(row["minimum"])  # a summary's "range"
+    if row["limits"] and not is_width:
         limits = typed_values.find_limits(row["limits"], has_decimal_commas)
         if limits is None:
             raise ValueError(f"expected limits such as '18 to 110' or '>= 0', got {row['limits']!r}")
@@ -255,7 +259,8 @@ def _read_number(entry: Entry, row: Row, has_decimal_commas: bool) -> Entry:
         elif listed_limits:
             limits = listed_limits
         elif code not in entry.missing_codes:
-            typed_values.parse_limit(code)  # raises unless it is a number
+            if math.isnan(parse_number(code)):
+                raise ValueError(f"expected a number, got {code!r}: write limits such as '0 to 100', or empty the cell")
             levels[code] = label
 
     minimum, maximum = limits

@@ -1,6 +1,7 @@
 """Compare the members' dictionaries with each other and with a study, and combine them into one.
 
 Names and levels count as equal if the sites' reader would match them, as it does "Ward" and "ward", or "yes" and "1".
+A level also matches its label.
 """
 
 from collections import Counter, defaultdict
@@ -11,9 +12,11 @@ from difflib import get_close_matches
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.dictionaries.entries import Dictionary, Entry
+from fedbucket.tables.dictionaries.label_conflicts import describe_coding, find_moved_codes, find_reworded_codes
 from fedbucket.tables.dictionaries.publication import sort_levels
-from fedbucket.tables.formats.normalising import code_key, fold_text, level_key, name_key, tidy_text
-from fedbucket.tables.rows.parsing import index_levels
+from fedbucket.tables.dictionaries.typed_values import means_no_value
+from fedbucket.tables.formats.normalising import fold_text, level_key, name_key
+from fedbucket.tables.rows.level_labels import LevelIndex
 from fedbucket.tables.schema.levels import arrange_levels
 from fedbucket.wording import join_first_few, series
 
@@ -38,14 +41,18 @@ def align_columns(dictionaries: ByMember) -> dict[str, dict[str, Entry]]:
 
 
 def merge_entries(name: str, entries: Sequence[Entry]) -> Entry:
-    """Return one entry with the usual type and unit among the members' entries, and with all their levels."""
+    """Return one entry with the usual type, unit and labels, with all levels, and with the shared missing codes."""
     ((kind, _),) = Counter(entry.kind for entry in entries).most_common(1)
     entries = [entry for entry in entries if entry.kind == kind]
     units = Counter(entry.unit for entry in entries if entry.unit).most_common(1)
-    levels: list[str] = []
+    labels = _merge_labels(entries)
+    levels = list(labels)
     for _ in range(2):  # once a third level is added, "1" no longer matches "yes"
         for entry in entries:
-            levels += _list_unmatched(entry.levels, levels)
+            index = LevelIndex(levels, labels)
+            moved = find_moved_codes(entry.level_labels, index)
+            levels += [level for level in _list_unmatched(entry.levels, index) if level not in moved]
+    shared_keys = set.intersection(*(set(map(level_key, entry.missing_codes)) for entry in entries))
     orders = [entry.levels for entry in entries if entry.is_ordered]
     ordered_levels = arrange_levels(levels, orders) if orders else None
     return replace(
@@ -53,15 +60,42 @@ def merge_entries(name: str, entries: Sequence[Entry]) -> Entry:
         name=name,
         unit=units[0][0] if units else None,
         levels=tuple(ordered_levels or sort_levels(levels)),
+        level_labels=labels,
+        missing_codes=tuple(code for code in entries[0].missing_codes if level_key(code) in shared_keys),
         is_ordered=ordered_levels is not None,
         is_integer=all(entry.is_integer for entry in entries),
         reason=None if len(levels) > 1 else entries[0].reason,
     )
 
 
+def _merge_labels(entries: Sequence[Entry]) -> dict[str, str]:
+    """Return the most usual coding, with the other members' further codes unless their labels are taken."""
+    labels: dict[str, str] = {}
+    for coding, _ in Counter(tuple(entry.level_labels.items()) for entry in entries).most_common():
+        index = LevelIndex(list(labels), labels)
+        for code, label in coding:
+            if index.find_code(code) is None and index.find_label(label) is None:
+                labels[code] = label
+    return labels
+
+
+def _describe_labels(entry: Entry, agreed: LevelIndex) -> tuple[str, str] | None:
+    """Return how a member's labels differ from the agreed ones, and the effect; None if they do not."""
+    moved = find_moved_codes(entry.level_labels, agreed)
+    codes = list(moved) or find_reworded_codes(entry.level_labels, agreed)
+    if not codes:
+        return None
+    agreed_coding = describe_coding(agreed.labels, sorted(moved.values()) or codes)
+    difference = f"has {describe_coding(entry.level_labels, codes)}, instead of {agreed_coding}"
+    if moved:
+        return difference, "The codes have other meanings there. Such a member can approve only if it maps them."
+    return difference, "Check that they mean the same."
+
+
 def list_differences(entries: Mapping[str, Entry], members: Sequence[str]) -> Iterator[str]:
     """Yield how the members' entries for one column differ, such as "lacks the level 'icu' at north"."""
     merged = merge_entries("", list(entries.values()))
+    index = LevelIndex(merged.levels, merged.level_labels)
     members_by_difference = defaultdict(list)
     for member in members:
         entry = entries.get(member)
@@ -71,8 +105,10 @@ def list_differences(entries: Mapping[str, Entry], members: Sequence[str]) -> It
             difference = f"is {_name_kind(entry)}"
         elif _has_other_unit(entry, merged.unit):
             difference = f"is in {entry.unit!r}"
+        elif other_labels := _describe_labels(entry, index):
+            difference = f"{other_labels[0]},"
         else:
-            difference = _describe_lacking(_list_unused(merged.levels, entry.levels))
+            difference = _describe_lacking(_list_unused(index, entry.levels))
         if difference:
             members_by_difference[difference].append(member)
     for difference, names in members_by_difference.items():
@@ -86,6 +122,7 @@ def combine_dictionaries(source: str, dictionaries: ByMember) -> Dictionary:
     persons = set()
     for name, entries in align_columns(dictionaries).items():
         entry = merge_entries(name, list(entries.values()))
+        index = LevelIndex(entry.levels, entry.level_labels)
         differences = series(list(list_differences(entries, list(dictionaries))) or [""])
         if len(entries) < len(dictionaries):
             entry = replace(entry, reason="is not in every member's dictionary")
@@ -97,7 +134,11 @@ def combine_dictionaries(source: str, dictionaries: ByMember) -> Dictionary:
             remedy = "Those members must convert it, with a `factor` in their [file] section."
             sentence = f"{name!r} is drafted in {entry.unit!r}, but {differences}."
             notices.append(Notice("unlike-dictionary", sentence, remedy=remedy))
-        elif all(_list_unused(entry.levels, own.levels) for own in entries.values()):
+        elif any(_describe_labels(own, index) for own in entries.values()):
+            sentence = f"{name!r} is drafted with the most usual labels, but it {differences}."
+            remedy = "If the meanings differ, those members must map their codes, with `levels` in [file]."
+            notices.append(Notice("unlike-dictionary", sentence, remedy=remedy))
+        elif all(_list_unused(index, own.levels) for own in entries.values()):
             notices.append(
                 Notice(
                     "unlike-dictionary",
@@ -143,10 +184,18 @@ def _compare_column(table: Table, name: str, column: Numeric | Category | Date, 
     if not isinstance(column, Category):
         return None
 
+    index = LevelIndex.of(column)
+    other_labels = _describe_labels(entry, index)
+    if other_labels:
+        return other_labels
     missing_keys = {level_key(code) for code in column.missing_codes}
-    unlisted = _list_unmatched(entry.levels, column.levels, column.exact_codes)
+    erased = [code for code in entry.level_labels if level_key(code) in missing_keys]
+    erased = [code for code in erased if not means_no_value(entry.level_labels[code])]
+    if erased:
+        return f"has {describe_coding(entry.level_labels, erased)}", "The study counts that as missing."
+    unlisted = _list_unmatched(entry.levels, index)
     unlisted = [level for level in unlisted if level_key(level) not in missing_keys]
-    lacking = _describe_lacking(_list_unused(column.levels, entry.levels, column.exact_codes))
+    lacking = _describe_lacking(_list_unused(index, entry.levels))
     if not unlisted:
         return (lacking, "") if lacking else None
     difference = f"has {_quote_levels(unlisted)}, which the study does not list"
@@ -158,21 +207,15 @@ def _compare_column(table: Table, name: str, column: Numeric | Category | Date, 
     return difference, "An unlisted level counts as missing."
 
 
-def _match_level(text: str, levels: Sequence[str], exact_codes: bool) -> int | None:
-    index_by_text, index_by_key = index_levels(tuple(levels), exact_codes)
-    key = code_key(text) if exact_codes else level_key(text)
-    return index_by_text.get(tidy_text(text), index_by_key.get(key))
+def _list_unmatched(own_levels: Sequence[str], index: LevelIndex) -> list[str]:
+    """Return the member's levels that match none of the indexed ones."""
+    return [level for level in own_levels if index.find(level) is None]
 
 
-def _list_unmatched(own_levels: Sequence[str], levels: Sequence[str], exact_codes: bool = False) -> list[str]:
-    """Return the member's levels that match none of `levels`."""
-    return [level for level in own_levels if _match_level(level, levels, exact_codes) is None]
-
-
-def _list_unused(levels: Sequence[str], own_levels: Sequence[str], exact_codes: bool = False) -> list[str]:
-    """Return those of `levels` that none of the member's levels matches. The level for empty cells is not one."""
-    used = {_match_level(level, levels, exact_codes) for level in own_levels}
-    return [level for index, level in enumerate(levels) if index not in used and level]
+def _list_unused(index: LevelIndex, own_levels: Sequence[str]) -> list[str]:
+    """Return the indexed levels that none of the member's levels matches. The level for empty cells is not one."""
+    used = set(map(index.find, own_levels))
+    return [level for position, level in enumerate(index.levels) if position not in used and level]
 
 
 def _describe_lacking(levels: Sequence[str]) -> str:

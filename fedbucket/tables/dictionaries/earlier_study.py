@@ -53,7 +53,9 @@ def _without_ranges(table: Table) -> Table:
 def _convert_column(name: str, column: Numeric | Category | Date, table: Table) -> Entry:
     entry = Entry(name, "number", label=column.label, missing_codes=column.missing_codes)
     if isinstance(column, Category):
-        return replace(entry, kind="category", levels=tuple(level for level in column.levels if level))
+        levels = tuple(level for level in column.levels if level)
+        labels = {level: column.level_labels[level] for level in levels if level in column.level_labels}
+        return replace(entry, kind="category", levels=levels, level_labels=labels)
     if isinstance(column, Date):
         return replace(entry, kind="date", date_format=column.format)
     minimum, maximum = column.plausible or (None, None)

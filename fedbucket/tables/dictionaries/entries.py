@@ -10,15 +10,13 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.fields import LARGEST
-from fedbucket.protocol.visible import is_visible
-from fedbucket.tables.formats.normalising import level_key, tidy_text
+from fedbucket.tables.formats.normalising import level_key, parse_number, tidy_label, tidy_text
 from fedbucket.wording import join_first_few
 
 Kind = Literal["number", "category", "date", "text", "identifier"]
 
 FREE_TEXT = "is text without a list of levels"
 IDENTIFIER = "is marked as an identifier"
-LONGEST_LABEL = 100  # characters, as in the setting `label`
 _MAX_LISTED = 8
 
 
@@ -31,6 +29,7 @@ class Entry:
         level_labels: what the levels mean, for those that are codes.
         minimum, maximum: the limits beyond which a number is impossible. They say nothing about typical values.
         missing_codes: the values that stand for a missing one.
+        missing_labels: the labels of those that were levels.
         reason: why a study leaves the column out; None if it can be an input.
         doubt: what the dictionary leaves unclear, with the remedy. The column is then left out, with a warning.
     """
@@ -50,6 +49,17 @@ class Entry:
     date_format: str | None = None
     reason: str | None = None
     doubt: str | None = None
+    missing_labels: tuple[str, ...] = ()
+
+    @property
+    def missing_texts(self) -> list[str]:
+        """The missing codes and, for a category, their labels. Markers that every reader knows are left out."""
+        texts = list(self.missing_codes)
+        if self.kind == "category" and self.missing_labels:
+            taken = set(map(level_key, (*self.levels, *self.level_labels.values())))
+            words = [label for label in self.missing_labels if math.isnan(parse_number(label))]
+            texts += [label for label in words if level_key(label) not in taken]
+        return [text for text in dict.fromkeys(texts) if level_key(text)]
 
     def find_level(self, text: str) -> str | None:
         """Return the level that `text` names, by its code or else by its label; None if there is none."""
@@ -70,9 +80,13 @@ class Entry:
     def without_levels(self, codes: Collection[str]) -> "Entry":
         """Return the entry in which these codes stand for a missing value, and are no levels."""
         levels = tuple(level for level in self.levels if level not in codes)
-        labels = {level: label for level, label in self.level_labels.items() if level in levels}
+        labels = {level: self.level_labels[level] for level in levels if level in self.level_labels}
+        dropped_labels = [self.level_labels[code] for code in codes if self.level_labels.get(code)]
+        missing_labels = tuple(filter(None, map(tidy_label, [*self.missing_labels, *dropped_labels])))
         missing_codes = tuple(dict.fromkeys([*self.missing_codes, *codes]))
-        return replace(self, levels=levels, level_labels=labels, missing_codes=missing_codes)
+        return replace(
+            self, levels=levels, level_labels=labels, missing_codes=missing_codes, missing_labels=missing_labels
+        )
 
 
 @dataclass(frozen=True)
@@ -86,6 +100,7 @@ class Dictionary:
         examples: each member's declared size, if the dictionary combines those of a consortium's members.
         table: the name under which those members offer the table; None for their default tables.
         notices: what its reader should know.
+        has_codes: False for a member's dictionary whose labels and missing codes are unknown.
     """
 
     source: str
@@ -95,6 +110,7 @@ class Dictionary:
     examples: Mapping[str, int | None] = field(default_factory=dict)
     table: str | None = None
     notices: tuple[Notice, ...] = ()
+    has_codes: bool = True
 
     @property
     def names(self) -> list[str]:
@@ -139,14 +155,6 @@ def _warn_of_doubts(entries: Sequence[Entry]) -> tuple[Notice, ...]:
         Notice("doubtful-column", f"Left out: {join_first_few(names, _MAX_LISTED)}.", f"Such a column {doubt}.")
         for doubt, names in names_by_doubt.items()
     )
-
-
-def tidy_label(text: str | None, longest: int = LONGEST_LABEL) -> str | None:
-    """Return a text on one line of printable characters, shortened to `longest`; None if nothing is left."""
-    label = "".join(filter(is_visible, tidy_text(text or ""))).strip()
-    if len(label) > longest:
-        label = label[: longest - 1].rstrip() + "…"
-    return label or None
 
 
 def _tidy_entry(source: str, entry: Entry) -> Entry:

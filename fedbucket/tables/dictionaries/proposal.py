@@ -193,12 +193,11 @@ def _explain_event(outcome: Entry) -> Iterator[Notice]:
 
 def _describe_column(entry: Entry, earlier: Table | None) -> dict[str, Any]:
     """Return a column's settings. It gets no indicator of missing values, whose effect no row might support."""
-    # The reader knows the usual markers, such as NA. Without the setting, older members can take part too.
-    codes = [code for code in entry.missing_codes if level_key(code)]
-    column: dict[str, Any] = {"label": entry.label, "missing_codes": codes}
+    column: dict[str, Any] = {"label": entry.label, "missing_codes": entry.missing_texts}
     if entry.kind == "category":
         has_equal_numbers = len({level_key(level) for level in entry.levels}) < len(entry.levels)
         column |= {"kind": "category", "levels": list(entry.levels), "exact_codes": has_equal_numbers}
+        column["level_labels"] = dict(entry.level_labels)
     elif entry.kind == "date":
         column |= {"kind": "date", "format": entry.date_format}
     else:

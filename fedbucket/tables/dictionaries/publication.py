@@ -1,8 +1,10 @@
-"""Convert between a data dictionary and the part of it that a member publishes: names, types, levels and units."""
+"""Convert between a data dictionary and the part of it that a member publishes: its columns, and their codes."""
 
 import math
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
+from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.consortium.dictionaries import ColumnType, PublishedColumn
 from fedbucket.tables.dictionaries.entries import Dictionary, Entry, build_dictionary
 from fedbucket.tables.formats.normalising import fold_text, parse_number
@@ -16,21 +18,42 @@ def list_published_columns(dictionary: Dictionary, person: str | None) -> list[P
     return columns
 
 
-def read_published_columns(source: str, columns: Sequence[PublishedColumn]) -> Dictionary:
-    """Return the dictionary of a member's columns; raises TaskError if a name is empty or repeated."""
+def list_published_codes(dictionary: Dictionary, person: str | None) -> list[ColumnCodes]:
+    """Return the labels and missing codes of the published columns that have any."""
+    codes = []
+    for name, entry in dictionary.usable.items():
+        labels = {level: entry.level_labels[level] for level in sort_levels(entry.level_labels)}
+        if name != person and (labels or entry.missing_texts):
+            codes.append(ColumnCodes(name=name, level_labels=labels, missing_codes=sort_levels(entry.missing_texts)))
+    return codes
+
+
+def read_published_columns(
+    source: str, columns: Sequence[PublishedColumn], codes: Sequence[ColumnCodes] | None = None
+) -> Dictionary:
+    """Return the dictionary of a member's columns and any `codes`; raises TaskError if a name is empty or repeated."""
     person = next((column.name for column in columns if column.type == "person"), None)
-    return build_dictionary(source, [_read_column(column) for column in columns], person)
+    codes_by_name = {coded.name: coded for coded in codes or ()}
+    entries = []
+    for column in columns:
+        coded = codes_by_name.get(column.name) or ColumnCodes(name=column.name)
+        entries.append(
+            replace(_read_column(column), level_labels=coded.level_labels, missing_codes=coded.missing_codes)
+        )
+    return replace(build_dictionary(source, entries, person), has_codes=codes is not None)
 
 
 def describe_column(entry: Entry) -> str:
-    """Return a column's type, with its unit or all its levels."""
+    """Return a column's type, with its unit or all its levels, and its missing codes."""
     if entry.kind == "identifier":
         return "identifies a person"
     text: str = _name_type(entry)
     if entry.levels:
-        text += f": {', '.join(map(repr, entry.levels))}"
+        text += f": {', '.join(map(entry.describe_level, entry.levels))}"
     if entry.unit:
         text += f", in {entry.unit!r}"
+    if entry.missing_codes:
+        text += f"; missing: {', '.join(map(repr, entry.missing_codes))}"
     return text
 
 

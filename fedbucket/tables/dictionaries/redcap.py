@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.protocol.errors import TaskError
-from fedbucket.tables.dictionaries.entries import LONGEST_LABEL, Dictionary, Entry, build_dictionary, tidy_label
+from fedbucket.tables.dictionaries.entries import Dictionary, Entry, build_dictionary
 from fedbucket.tables.dictionaries.sheets import Row, Sheet, find_sheet, heading_key
 from fedbucket.tables.dictionaries.typed_values import NO_VALUE, means_missing, parse_limit
-from fedbucket.tables.formats.normalising import parse_number
+from fedbucket.tables.formats.normalising import LONGEST_LABEL, parse_number, tidy_label
 
 _HEADINGS = {
     "name": ("variable field name", "field name"),

@@ -12,7 +12,7 @@ from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.tables.dictionaries.entries import Dictionary, Entry, build_dictionary
 from fedbucket.tables.dictionaries.scales import complete_scale
 from fedbucket.tables.dictionaries.typed_values import parse_limit
-from fedbucket.tables.rows.parsing import BOOLEAN_BY_SPELLING
+from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
 from fedbucket.wording import join_first_few
 
 _NUMBER_TYPES = ("number", "integer", "year")

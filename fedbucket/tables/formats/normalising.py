@@ -10,6 +10,9 @@ import unicodedata
 from collections.abc import Collection
 from datetime import UTC, date, datetime
 
+from fedbucket.protocol.visible import is_visible
+
+LONGEST_LABEL = 100  # characters, as in the setting `label`
 # Markers of a missing value in any column, in lower case. Database dumps write \N for NULL.
 _MISSING_MARKERS = frozenset(
     {"", "na", "n/a", "nan", "nat", "null", "(null)", "\\n", "<na>", "?"}
@@ -96,6 +99,14 @@ def tidy_text(cell: str) -> str:
     if not cell.isascii() or "\0" in cell:  # NUL is the only ASCII character that the next line changes
         cell = unicodedata.normalize("NFC", cell).translate(_PUNCTUATION)
     return " ".join(cell.split())
+
+
+def tidy_label(text: str | None, longest: int = LONGEST_LABEL) -> str | None:
+    """Return a text on one line of printable characters, shortened to `longest`; None if nothing is left."""
+    label = "".join(filter(is_visible, tidy_text(text or ""))).strip()
+    if len(label) > longest:
+        label = label[: longest - 1].rstrip() + "…"
+    return label or None
 
 
 def fold_text(cell: str) -> str:

@@ -58,6 +58,10 @@ class RawColumn:
         texts = [text if len(text) <= MAX_CELL else "" for text in indices]
         return texts, cell_indices
 
+    def list_label_codes(self) -> list[str | None]:
+        """Return the code behind each text of `distinct` that is a value label; empty for a column without labels."""
+        return []
+
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
         """Convert the cells that need no special parsing. This base class converts none.
 

@@ -25,7 +25,7 @@ from fedbucket.tables.formats.raw import RawColumn, RawTable, Skipped, require_l
 from fedbucket.tables.formats.reading import default_column_name, describe_missing
 from fedbucket.tables.formats.stale_parts import require_committed_parts
 
-_NOT_TABLES = {".crc", ".json", ".md", ".pdf", ".log", ".toml", ".yaml", ".yml"}
+_NOT_TABLES = {".crc", ".json", ".md", ".pdf", ".log", ".sas7bcat", ".toml", ".yaml", ".yml"}
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 

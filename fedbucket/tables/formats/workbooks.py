@@ -16,6 +16,7 @@ from fedbucket.tables.formats.limits import MAX_WORKBOOK
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable, TypedCells, require_library, typed_text
 from fedbucket.tables.formats.sheet_extent import check_excel_sheet, check_loaded_sheet, check_open_document
+from fedbucket.tables.formats.value_labels import LabelledCells
 
 # Maps a file's suffix to the format's name in pyreadstat's `read_*` functions.
 STATISTICAL = {".sav": "sav", ".zsav": "sav", ".dta": "dta", ".sas7bdat": "sas7bdat", ".xpt": "xport"}
@@ -148,7 +149,7 @@ def _find_empty_rows(load: Callable[..., Any], names: Sequence[str], rows: int) 
 
 def _label_cells(values: Sequence[Any], labels: dict[Any, str]) -> RawColumn:
     """Replace each code by its value label, if it has one, and record the values' order by numeric code."""
-    cells = RawColumn([typed_text(labels.get(value, value)) for value in values])
+    cells = LabelledCells(values, labels) if labels else RawColumn(list(map(typed_text, values)))
     numeric_codes = {code for code in labels if not isinstance(code, str)}
     cells.labels = [labels[code] for code in sorted(numeric_codes)]
     if numeric_codes:

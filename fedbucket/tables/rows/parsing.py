@@ -17,19 +17,17 @@ from numpy.typing import NDArray
 
 from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.errors import LimitExceeded
-from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
+from fedbucket.protocol.settings import Category, Date, FileColumn, FileFormat, Numeric, Table
 from fedbucket.tables.formats import limits
 from fedbucket.tables.formats.limits import MAX_VALUES
 from fedbucket.tables.formats.made_up import MARKER, is_made_up_file, require_real_rows
-from fedbucket.tables.formats.normalising import code_key, is_missing, level_key, parse_day, parse_number, tidy_text
+from fedbucket.tables.formats.normalising import is_missing, level_key, parse_day, parse_number
 from fedbucket.tables.formats.raw import RawColumn, Skipped, thousands_mark
 from fedbucket.tables.formats.reading import Block, read_text_blocks, read_text_blocks_to_score
 from fedbucket.tables.formats.sources import RawBlock, declaration_of, read_raw, require_made_up_rows
+from fedbucket.tables.rows.labelled_numbers import keeps_number, states_amount
+from fedbucket.tables.rows.level_labels import LevelReader
 
-BOOLEAN_BY_SPELLING = {
-    **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
-    **dict.fromkeys(("false", "f", "no", "n", "0"), False),
-}
 _cached_day = lru_cache(2**16)(parse_day)
 
 
@@ -157,17 +155,52 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
         written_codes = (*declared.missing, *column_format.missing, *(column.missing_codes if column else ()))
         missing_codes = {level_key(code) for code in written_codes}
         if isinstance(column, Category):
-            parsed[name] = _parse_levels(cells, column, column_format.levels or {}, written_codes)
+            parsed[name] = _parse_levels(cells, LevelReader(name, column, declared))
         elif isinstance(column, Date):
             date_format = column_format.date_format or declared.date_format or column.format
             parsed[name] = _parse_dates(cells, date_format, written_codes)
         elif isinstance(column, Numeric):
             numbers = _parse_numbers(cells, thousands_mark(declared, name, raw.separator), written_codes)
+            if declared.labelled_numbers:
+                _keep_labelled_numbers(numbers, _find_limits(column, column_format), written_codes)
             _convert_unit(numbers, column, column_format.factor, column_format.offset)
             parsed[name] = numbers
         else:
             parsed[name] = parse_identifiers(cells, missing_codes)
     return parsed
+
+
+def _find_limits(column: Numeric, column_format: FileColumn) -> tuple[float, float] | None:
+    """Return the study's limits of a column in the site's unit."""
+    limits = column.plausible or column.range
+    if limits is None:
+        return None
+    low, high = ((limit - column_format.offset) / column_format.factor for limit in limits)
+    return low, high
+
+
+def _keep_labelled_numbers(
+    numbers: ParsedCells, limits: tuple[float, float] | None, written_codes: Sequence[str]
+) -> None:
+    """Give labelled cells their own number, in place, if `keeps_number` allows it. Others stay as their label reads."""
+    label_codes = numbers.raw.list_label_codes()
+    if not label_codes:
+        return
+    missing_keys = set(map(level_key, written_codes)) - {""}
+    labels, indices = numbers.raw.distinct()
+    kept = np.full(len(labels), np.nan)
+    is_declared_missing = np.zeros(len(labels), np.bool_)
+    for index, (code, label) in enumerate(zip(label_codes, labels, strict=True)):
+        if code is None:
+            continue
+        number = parse_number(code)
+        is_declared_missing[index] = level_key(code) in missing_keys or level_key(label) in missing_keys
+        has_own_number = not math.isnan(parse_number(label))  # Stata's `encode` makes labels such as 1 = "250"
+        if states_amount(number, label) if has_own_number else keeps_number(number, label, limits):
+            kept[index] = number
+    is_kept = ~np.isnan(kept[indices])
+    numbers.missing = (numbers.missing & ~is_kept) | is_declared_missing[indices]
+    numbers.values = np.where(numbers.missing, np.nan, np.where(is_kept, kept[indices], numbers.values))
 
 
 def _convert_unit(numbers: ParsedCells, column: Numeric, factor: float, offset: float) -> None:
@@ -236,60 +269,26 @@ def _is_absent(text: str, codes: set[str]) -> bool:
     return is_missing(text) or level_key(text) in codes
 
 
-def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], codes: Sequence[str]) -> ParsedCells:
-    """Match each cell with an agreed level, after applying the site's `renamed` levels and missing-value `codes`."""
-    index_by_text, index_by_key = index_levels(column.levels, column.exact_codes)
-    key_of = code_key if column.exact_codes else level_key
-    unlisted_index = len(column.levels)  # the index of every text that matches no level
-    replacement_by_key = dict.fromkeys(set(map(key_of, codes)) - {""}, "")  # a missing-value code becomes an empty cell
-    replacement_by_key |= {key_of(text): level for text, level in renamed.items()}
-
+def _parse_levels(raw: RawColumn, reader: LevelReader) -> ParsedCells:
+    levels = reader.index.levels
+    key_of = reader.index.key_of
     texts, indices = raw.distinct()
     level_indices = []
     keys = []
     is_empty = []
-    for text in texts:
-        # Both look-ups try the exact text before its normalised key, because "a" and "A" may be different levels.
-        if text in renamed:
-            text = renamed[text]
-        else:
-            text = replacement_by_key.get(key_of(text), text)
-        index = index_by_text.get(tidy_text(text))
+    for written, code in zip(texts, raw.list_label_codes() or [None] * len(texts), strict=True):
+        index, text = reader.read(written, code)
         if index is None:
-            index = index_by_key.get(key_of(text), unlisted_index)
-        level_indices.append(index)
-        if index == unlisted_index:
-            key = key_of(text)
-            keys.append(key)
-            is_empty.append(key == "")
+            level_indices.append(len(levels))  # the index of every text that matches no level
+            keys.append(key_of(text))
+            is_empty.append(keys[-1] == "")
         else:  # an agreed level such as "NA" is not missing, although `level_key` normalises it to ""
-            keys.append(key_of(column.levels[index]))
-            is_empty.append(column.levels[index] == "")
+            level_indices.append(index)
+            keys.append(key_of(levels[index]))
+            is_empty.append(levels[index] == "")
     values = np.array(level_indices, np.int64)[indices]
     missing = np.array(is_empty, np.bool_)[indices]
     cells = ParsedCells(raw, values, missing)
     cells.keys = keys
     cells.key_indices = indices
     return cells
-
-
-@lru_cache(256)
-def index_levels(levels: tuple[str, ...], exact_codes: bool = False) -> tuple[dict[str, int], dict[str, int]]:
-    """Return two maps to a level's index: from its exact text, and from its normalised key.
-
-    If the levels are Boolean, such as yes and no, the second map also has spellings such as "t", "y" and "1".
-    """
-    index_by_text = {tidy_text(level): index for index, level in enumerate(levels)}
-    index_by_key = {}
-    # Iterate in reverse, so that the first of several levels with the same key wins.
-    for level, index in reversed(index_by_text.items()):
-        key = code_key(level) if exact_codes else level_key(level)
-        resembles_missing = level != "" and key == ""  # a level such as "NA" must not match empty cells
-        if not resembles_missing:
-            index_by_key[key] = index
-    non_empty = {key: index for key, index in index_by_key.items() if key}
-    is_boolean = non_empty.keys() in ({"true", "false"}, {"yes", "no"}, {"0", "1"})
-    if is_boolean:
-        index_by_truth = {BOOLEAN_BY_SPELLING[key]: index for key, index in non_empty.items()}
-        index_by_key |= {text: index_by_truth[truth] for text, truth in BOOLEAN_BY_SPELLING.items()}
-    return index_by_text, index_by_key

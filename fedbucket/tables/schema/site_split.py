@@ -6,6 +6,7 @@ other format has an empty `separator`, and is divided into Parquet files, which 
 
 import csv
 import io
+import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -26,11 +27,12 @@ from fedbucket.tables.blocks.spill import ScratchTable
 from fedbucket.tables.detect.detection import MOSTLY, Detection
 from fedbucket.tables.formats.arrow import ArrowColumn, ArrowText
 from fedbucket.tables.formats.limits import MAX_CELL
-from fedbucket.tables.formats.normalising import is_missing, level_key, match_name, tidy_text
+from fedbucket.tables.formats.normalising import is_missing, level_key, match_name, parse_number, tidy_text
 from fedbucket.tables.formats.raw import Indices, RawColumn
 from fedbucket.tables.formats.sources import Source, detect_kind, list_shards, read_names, read_raw
 from fedbucket.tables.rows.holdout import text_code
 from fedbucket.tables.rows.parsing import parse_identifiers
+from fedbucket.tables.schema.labelled_columns import read_number_labels
 from fedbucket.tables.schema.persons import find_persons
 from fedbucket.tables.schema.site_files import CsvFile, ParquetFolder
 from fedbucket.tables.schema.sites import Sites
@@ -296,11 +298,28 @@ def _build_typed_array(parts: Sequence[RawColumn]) -> Any:
         # written, because a text encoder needs them.
         for index, written in zip(indices.tolist(), part.texts(), strict=True):
             texts.append(written if len(written) > MAX_CELL else distinct[index])
+    amounts = _find_amounts(parts, texts)
+    if amounts:
+        return pa.array([amounts.get(text, text) for text in texts], pa.string())
     if not (parts[0].is_category or _is_mostly_labelled(texts, parts[0].labels) or _is_scale(texts, parts[0])):
         return pa.array(texts, pa.string())
     levels = list(dict.fromkeys([*parts[0].level_order, *sorted(set(texts))]))
     index_by_level = {level: index for index, level in enumerate(levels)}
     return pa.DictionaryArray.from_arrays([index_by_level[text] for text in texts], levels, ordered=True)
+
+
+def _find_amounts(parts: Sequence[RawColumn], texts: Sequence[str]) -> dict[str, str]:
+    """Return the code of each label that states an amount, in a column of numbers. A site's file keeps no codes."""
+    label_codes: dict[str, str] = {}
+    for part in parts:
+        codes = part.list_label_codes()
+        if codes:
+            label_codes |= {label: code for label, code in zip(part.distinct()[0], codes, strict=True) if code}
+    readings = read_number_labels(label_codes)
+    has_points = any(math.isnan(parse_number(label)) for label in label_codes.keys() - readings)
+    if has_points or label_codes.keys() >= set(texts) - {""}:  # a scale, or a category
+        return {}
+    return {label: code for label, code in readings.items() if code}
 
 
 def _is_mostly_labelled(texts: Sequence[str], labels: Sequence[str]) -> bool:

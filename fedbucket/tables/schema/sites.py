@@ -34,8 +34,9 @@ from fedbucket.tables.formats.normalising import (
 )
 from fedbucket.tables.formats.raw import thousands_mark
 from fedbucket.tables.formats.sources import Source, declaration_of, read_names
-from fedbucket.tables.rows.parsing import index_levels
+from fedbucket.tables.rows.level_labels import index_levels
 from fedbucket.tables.schema.codings import MAX_CODES, find_other_coding
+from fedbucket.tables.schema.labelled_columns import holds_labelled_numbers, is_labelled_scale, read_number_labels
 from fedbucket.tables.schema.leading_zeros import find_lost_zeros, find_mixed_zeros
 from fedbucket.tables.schema.units import find_central_range, find_unit_mismatch
 from fedbucket.wording import join_first_few, series
@@ -129,8 +130,11 @@ class Sites:
         return any(local_name in detection.survey.sampled for detection, local_name in self._locate(name))
 
     def is_category(self, name: str) -> bool:
-        """Return whether a typed file declares a column as categorical."""
-        return any(local_name in detection.survey.categories for detection, local_name in self._locate(name))
+        """Return whether a typed file declares a column as categorical, or has a short scale with labelled points."""
+        return any(
+            local_name in detection.survey.categories or is_labelled_scale(detection.survey, local_name)
+            for detection, local_name in self._locate(name)
+        )
 
     def is_duration(self, name: str) -> bool:
         """Return whether a typed file has durations in a column."""
@@ -163,7 +167,8 @@ class Sites:
         if not is_target and all(_holds_dates(detection, local_name) for detection, local_name in files_with_values):
             return [_standardise_dates(detection, local_name) for detection, local_name in files]
         is_number = all(
-            detection.survey.holds_numbers(local_name, MOSTLY) for detection, local_name in files_with_values
+            detection.survey.holds_numbers(local_name, MOSTLY) or holds_labelled_numbers(detection.survey, local_name)
+            for detection, local_name in files_with_values
         )
         if is_number and not _may_be_levels(pooled, is_target=is_target):
             return [_standardise_numbers(detection, local_name) for detection, local_name in files]
@@ -493,7 +498,7 @@ def _standardise_numbers(detection: Detection, name: str) -> dict[str, str]:
             standard[text] = text
         else:
             standard[text] = repr(value)
-    return standard
+    return standard | read_number_labels(detection.survey.label_codes.get(name, {}))
 
 
 def _standardise_dates(detection: Detection, name: str) -> dict[str, str]:

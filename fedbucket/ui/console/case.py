@@ -14,7 +14,7 @@ from fedbucket.learners.evaluation.presentation import INCLUDES_SITE
 from fedbucket.learners.prediction.explanation import Explanation
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.exhibits import CI
-from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.partial import describe_missing
 from fedbucket.learners.results.rounding import (
     describe_count,
@@ -180,7 +180,7 @@ def _format_cell(names: Names, column: str, cell: str) -> str:
     unit = names.unit(column)
     if unit:
         return f"{cell}{SPACE}{unit}"
-    return name_level(cell)
+    return names.level(column, cell)
 
 
 def _format_effect(effect: float, explanation: Explanation) -> str:

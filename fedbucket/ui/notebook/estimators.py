@@ -23,7 +23,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.reports.runs.result import Result, remove_exact_figures
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
-from fedbucket.tables.rows.parsing import BOOLEAN_BY_SPELLING
+from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
 from fedbucket.ui.notebook.arguments import require_supported_argument, reword_flags
 from fedbucket.ui.notebook.creation import AllColumns, new
 from fedbucket.ui.notebook.study import warn_caller, warn_of

@@ -49,7 +49,7 @@ def read_columns(parties, member="hill", table=None):
 
 
 class TestPublishing:
-    def test_only_names_types_levels_and_units_are_published(self, parties):
+    def test_the_dictionary_has_only_names_types_levels_and_units(self, parties):
         output = admit(parties, "hill")
         content = parties.store.read(str(keys.Dictionary("cardio", "hill", 0)))
         (table,) = json.loads(content)["tables"]
@@ -65,7 +65,34 @@ class TestPublishing:
     def test_the_member_is_warned_of_its_own_table(self, parties):
         output = admit(parties, "hill")
         assert "lacks 'ward' and 'stage'" in output
-        assert "-77 in 'days'" in output
+
+    def test_codes_are_confirmed_and_published_apart(self, parties):
+        output = admit(parties, "hill", wards="1 = icu; 2 = surgery")
+        assert "'1' (icu), '2' (surgery)" in output
+        assert "missing: '-77'" in output
+        (table,) = json.loads(parties.parent("tables --json"))["tables"]
+        assert table["members"]["hill"]["codes"] == [
+            {"name": "days", "missing_codes": ["-77"]},
+            {"name": "ward", "level_labels": {"1": "icu", "2": "surgery"}},
+        ]
+
+    @pytest.mark.parametrize("change", ["absent", "edited"])
+    def test_unknown_codes_are_warned_of_and_never_shared(self, parties, change):
+        admit(parties, "hill")
+        admit(parties, "lake")
+        draft = f"--dictionary {parties.url} --target readmitted"
+        assert "unknown" not in parties.run("parent", f"new known {draft}")
+        assert '"-77"' in (parties.root / "parent/known/federation.toml").read_text()
+        (file,) = (parties.root / "bucket/cardio/updates/lake/_codes").glob("probe-*")
+        content = file.read_bytes()
+        file.unlink()
+        if change == "edited":
+            file.write_bytes(content.replace(b'"-77"', b'"-77", "1"'))
+        warning = "missing codes of lake are unknown"
+        assert warning in parties.run("parent", f"new unknown {draft}")
+        assert "missing_codes" not in (parties.root / "parent/unknown/federation.toml").read_text()
+        assert warning in parties.parent("tables")
+        assert warning in parties.parent("start known/federation.toml --purpose trial --yes")
 
     @pytest.mark.parametrize(("wards", "is_warned"), [("S|icu", True), ("surgery|icu", False)])
     def test_the_member_is_warned_of_levels_that_it_maps(self, parties, wards, is_warned):

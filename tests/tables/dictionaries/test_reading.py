@@ -110,6 +110,8 @@ class TestCodebook:
     @pytest.mark.parametrize(
         ("text", "message"),
         [
+            ("name,type,values\nscore,number,see scale\n", "write limits such as"),
+            ("name,type,missing,mean,min,max,range\nx,int,0,3,1,5,4\n", "or a count of missing values"),
             ("Variable,Definition\nage,Age at entry\n", "add the heading type"),
             ("Spalte,Type,Description\nage,number,Age\n", "the heading name"),
             ("name,type,limits\n\nage,number,adults\n", "line 3: 'age': expected limits"),

@@ -16,6 +16,7 @@ from fedbucket.learners.neural.privacy.derived_buffers import list_derived_buffe
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.ranks import Frames
 from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings import FileFormat
 
 
 class RankRequest(Document):
@@ -28,12 +29,14 @@ class RankRequest(Document):
                 weights (`list_changing_tensors`).
             "close" frees the rows and the model, and carries nothing.
         table, source: with "open", the client's name for the table, and the table's location at rank 0.
+        file: with "open", how rank 0 reads that table. It can differ from client.toml by what the study has fixed.
         all_slots: with "sum", the number of slots of the whole sum.
     """
 
     step: Literal["open", "sum", "close"]
     table: str = ""
     source: str = ""
+    file: FileFormat | None = None
     all_slots: int = 0
 
 

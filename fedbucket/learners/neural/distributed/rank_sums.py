@@ -47,7 +47,7 @@ def open_round(ranks: Ranks, assignment: Assignment, table: str, source: str) ->
         table: the name of the client's table that the study uses.
         source: the location of rank 0's copy of that table, which ranks on the same machine read too.
     """
-    request = RankRequest(step="open", table=table, source=str(source))
+    request = RankRequest(step="open", table=table, source=str(source), file=getattr(source, "declared", None))
     _request_all(ranks, pack(request, assignment.settings, assignment.model))
     try:
         yield

@@ -86,7 +86,7 @@ class RankWorker:
         """Load the task, the rows and the global model. Reply with a description that rank 0 compares with its own."""
         assert settings.guarantee is not None, "only private rounds are divided among ranks"
         clipping = read_clipping(settings, layout.layout_of(model))
-        client = self._client.with_table(request.table)
+        client = self._client.with_table(request.table).model_copy(update={"file": request.file})
         check_device(client.device, client.id)
         task = self._load_task(client, settings)
 

@@ -15,7 +15,7 @@ from fedbucket.learners.prediction.coefficients import CurvePoint, Estimates
 from fedbucket.learners.regression.planning.time_grid import find_time_unit, round_down_time
 from fedbucket.learners.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, Series, Table
 from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds, estimate_from_sd
-from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.partial import qualify_answer
 from fedbucket.learners.results.rounding import NOT_GIVEN, decimals_for, format_count, format_share
 from fedbucket.learners.results.stored_tables import DataTable
@@ -69,7 +69,7 @@ class Curves:
         """Return the label of a curve."""
         if self.survival.group is None:
             return f"All {self.names.nouns}"
-        return f"{self.names.label(self.survival.group)}: {name_level(group)}"
+        return f"{self.names.label(self.survival.group)}: {self.names.level(self.survival.group, group)}"
 
     def answer(self) -> Answer:
         """State the survival at the horizon, or else at a late time at which a tenth of each group is at risk."""

@@ -186,7 +186,10 @@ def _describe_terms(model: RegressionModel) -> Iterator[str]:
     table = model.table
     design = model.design
     categories = {name: column for name, column in design.inputs.items() if isinstance(column, Category)}
-    references = [f"{name}: {column.levels[design.reference_of(name)]}" for name, column in categories.items()]
+    references = []
+    for name, column in categories.items():
+        level = column.levels[design.reference_of(name)]
+        references.append(f"{name}: {column.describe_level(level)}")
     if references:
         yield f"Reference levels: {'; '.join(references)}."
     yield from _describe_missing(model)

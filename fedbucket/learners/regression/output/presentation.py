@@ -20,7 +20,7 @@ from fedbucket.learners.regression.private_fit.clipped import event_count_noise_
 from fedbucket.learners.results.exhibits import Exhibit
 from fedbucket.learners.results.flow import read_counts
 from fedbucket.learners.results.intervals import estimate_from_sd
-from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.partial import describe_sites, qualify_data, qualify_exhibit
 from fedbucket.learners.results.rounding import describe_count, format_count, format_significant
 from fedbucket.learners.results.stored_tables import ESTIMATE_COLUMNS, DataTable, parse_field
@@ -62,7 +62,8 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
     notices = [*_list_warnings(terms, curves), *forest.list_notices(), *stored_notices, *_warn_if_unadjusted(terms)]
     details = []
     if estimates.coefficients:
-        details.append(qualify_exhibit(tabulate_coefficients(estimates, remarks), estimates.missing, settings.roster))
+        coefficients = tabulate_coefficients(estimates, remarks, terms.label_terms())
+        details.append(qualify_exhibit(coefficients, estimates.missing, settings.roster))
     data = [*_list_data(estimates, settings.roster), *forest.list_data()]
     if curves:
         data.append(qualify_data(curves.median_data, estimates.missing_from_curves, settings.roster))
@@ -260,7 +261,7 @@ def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> I
         )
     elif isinstance(column, Category):
         levels = (column.levels[index] for index in table.included_levels(group_name))
-        missing = [name_level(level) for level in levels if level not in curves.groups]
+        missing = [names.level(group_name, level) for level in levels if level not in curves.groups]
         if missing:
             yield Notice(
                 "withheld",

@@ -8,7 +8,7 @@ follows from the input's *spread*, the typical distance of its values from their
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -17,7 +17,7 @@ from fedbucket.learners.prediction.coefficients import Coefficient, Estimates
 from fedbucket.learners.regression.design import SITE, Design, Factor, Term
 from fedbucket.learners.results.exhibits import CI, Axis, Mark, Row, Table
 from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
-from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import (
     NOT_GIVEN,
     WITHHELD,
@@ -147,7 +147,16 @@ class TermTable:
             return self.design.sites[factor.level]
         column = self.design.inputs[factor.column]
         assert isinstance(column, Category), "only a category has levels"
-        return name_level(column.levels[factor.level])
+        return self.names.level(factor.column, column.levels[factor.level])
+
+    def label_terms(self) -> dict[str, str]:
+        """Return the labels of the codes in each coefficient's name, for those that have any."""
+        labels = {}
+        for term, coefficient in self.coefficients.items():
+            coded = [factor for factor in term if getattr(self.design.inputs.get(factor.column), "level_labels", None)]
+            if coded:
+                labels[coefficient.term] = ", ".join(map(self.level, coded))
+        return labels
 
     def tabulate(self, caption: str, notes: tuple[str, ...], main: str | None) -> Table:
         """Return the table with its forest plot. The input `main` comes first, or else the largest effect."""
@@ -234,8 +243,10 @@ def _round_down_to_power_of_ten(number: float) -> float:
     return 10.0**-decimals
 
 
-def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table:
-    """Return every coefficient per unit and on the scale of the link, with the intercept."""
+def tabulate_coefficients(
+    estimates: Estimates, notes: tuple[str, ...], labels: Mapping[str, str] | None = None
+) -> Table:
+    """Return every coefficient per unit and on the scale of the link, with the intercept and any terms' `labels`."""
     head: tuple[str, ...] = ("Term", "Coefficient", "Standard error", CI, "p")
     if estimates.ratio:
         head += (f"{capitalize_first(estimates.ratio)} ({CI})",)
@@ -245,7 +256,8 @@ def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table
         if estimates.ratio:
             cells.append(ratio)
         condition = f", at {coefficient.applies_at}" if coefficient.applies_at else ""
-        rows.append(Row(coefficient.term + condition, tuple(cells)))
+        label = f" ({labels[coefficient.term]})" if labels and coefficient.term in labels else ""
+        rows.append(Row(coefficient.term + label + condition, tuple(cells)))
     return Table("coefficients", "Coefficients per unit", head, tuple(rows), notes)
 
 

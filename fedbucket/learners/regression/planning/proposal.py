@@ -360,7 +360,7 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
     table = settings.table
     assert table is not None, "a regression has a schema"
     if table.classes:
-        outcome = f"{table.target!r} = {table.positive_class!r}"
+        outcome = f"{table.target!r} = {table.positive_class!r}{table.note_label(table.positive_class)}"
     else:
         outcome = repr(table.target)
     if table.has_only_curves:

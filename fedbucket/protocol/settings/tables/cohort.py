@@ -12,6 +12,7 @@ from pydantic import AfterValidator, Field
 
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Text, absent_unless_used
+from fedbucket.protocol.settings.tables.columns import Category, Column
 
 COMPARISONS = {"at_least": operator.ge, "above": operator.gt, "at_most": operator.le, "below": operator.lt}
 MAX_GROUPS = 20  # the maximum number of levels of a column by which results are grouped
@@ -32,10 +33,11 @@ class Criterion(Document):
         """The bounds that are set, by their name in `COMPARISONS`."""
         return {name: getattr(self, name) for name in COMPARISONS if getattr(self, name) is not None}
 
-    def describe(self, column: str) -> str:
-        """Return the criterion as a condition, such as `age ≥ 18`."""
+    def describe(self, column: str, labels: Mapping[str, str] | None = None) -> str:
+        """Return the criterion as a condition, such as `age ≥ 18`. A level is followed by its label, if it has one."""
         if self.one_of is not None:
-            levels = " or ".join(map(repr, self.one_of))
+            endings = {level: f" ({label})" for level, label in (labels or {}).items()}
+            levels = " or ".join(f"{level!r}{endings.get(level, '')}" for level in self.one_of)
             return f"{column} is {levels}"
         conditions = []
         for name, bound in self.bounds.items():
@@ -90,9 +92,10 @@ def bound_value(bound: float | date) -> float:
     return bound
 
 
-def describe_criteria(criteria: Mapping[str, Criterion]) -> str:
-    """Return all criteria as one phrase; empty if there are none."""
-    return "; ".join(criteria[name].describe(name) for name in sorted(criteria))
+def describe_criteria(criteria: Mapping[str, Criterion], columns: Mapping[str, Column] | None = None) -> str:
+    """Return all criteria as one phrase, with the level labels of any `columns`; empty if there are none."""
+    labels = {name: column.level_labels for name, column in (columns or {}).items() if isinstance(column, Category)}
+    return "; ".join(criteria[name].describe(name, labels.get(name)) for name in sorted(criteria))
 
 
 def _drop_empty(criteria: dict[str, Criterion]) -> dict[str, Criterion]:

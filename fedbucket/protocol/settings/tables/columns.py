@@ -66,6 +66,12 @@ class Category(Document):
     """Whether codes that look like equal numbers stay distinct, such as 250.1 and 250.10, or 1 and 1,000."""
     missing_codes: MissingCodes = ()
     """Values that count as an empty cell at every site, such as "9"."""
+    level_labels: dict[Text, Label] = Field({}, exclude_if=lambda labels: not labels)
+    """What the levels mean, such as { 2 = "female" }. Results show the labels, and a file may have them for codes."""
+
+    def describe_level(self, level: str) -> str:
+        """Return a level, followed by its label if it has one: "2 (female)"."""
+        return f"{level} ({self.level_labels[level]})" if level in self.level_labels else level
 
 
 class Date(Document):

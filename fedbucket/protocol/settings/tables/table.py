@@ -243,6 +243,11 @@ class Table(ModelSections):
             return self.classes[0]
         return self.classes[1]
 
+    def note_label(self, level: str) -> str:
+        """Return the label of a class in parentheses, to follow its code; empty if it has none."""
+        label = getattr(self.columns[self.target], "level_labels", {}).get(level)
+        return f" ({label})" if label else ""
+
     @property
     def non_negative(self) -> list[str]:
         """The columns whose values must not be negative: survival times, exposures and counts."""

@@ -184,7 +184,7 @@ def command(
             confirm_same_persons(draft, same_persons)
             draft, examples = check_data(draft, invitation, examples)
             draft = join_with_limits(joining.add_stores(draft, stores))
-            publication = confirm_publication(dictionary, draft, invitation.consortium, yes)
+            publication = confirm_publication(dictionary, draft, invitation.consortium, yes, invitation.table)
             card, card_path = _write_member_files(draft, invitation, examples, new_ledger, out)
             publish_on_joining(publication, client, invitation.consortium)
             echo_lines(_next_steps(draft, invitation, card, card_path))

@@ -8,6 +8,7 @@ import click
 from fedbucket.client.consortium.dictionaries import has_dictionary, record_dictionary, send_dictionary
 from fedbucket.client.consortium.member import Member
 from fedbucket.protocol.errors import FedbucketError, NotFound
+from fedbucket.protocol.settings import Table
 from fedbucket.studies.members.describing import Publication, prepare_publication
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.member_access import is_deployed, open_member
@@ -24,27 +25,30 @@ DICTIONARY = click.option(
     "--dictionary",
     "dictionary_file",
     type=FILE,
-    help="Publish the table's names, types, levels and units from a data dictionary, or a draft of `new --from`.",
+    help="Publish the table's names, types, units, levels with labels, and missing codes from a data dictionary, or a "
+    "draft of `new --from`.",
 )
 _ERASES_NOTHING = "Replacing or retracting a dictionary erases nothing: earlier ones stay in the coordinator's bucket."
 _MAX_LISTED = 8
 
 
-def confirm_publication(dictionary: Dictionary | None, draft: Draft, consortium: str, yes: bool) -> Publication | None:
+def confirm_publication(
+    dictionary: Dictionary | None, draft: Draft, consortium: str, yes: bool, invited: Table | None = None
+) -> Publication | None:
     """Show everything that a dictionary would publish, and return that once it is confirmed."""
     if dictionary is None:
         return None
-    publication = prepare_publication(dictionary, draft)
+    publication = prepare_publication(dictionary, draft, invited)
     echo_lines(_format_publication(publication, consortium))
     confirm("Publish this dictionary?", "--yes", yes, is_interactive())
     return publication
 
 
 def _format_publication(publication: Publication, consortium: str) -> Iterator[str]:
-    entries = read_published_columns(consortium, publication.columns).entries
+    entries = read_published_columns(consortium, publication.columns, publication.codes).entries
     heading = f"The coordinator of {consortium} will see these columns, and its studies show them to every member:"
     yield from format_list(heading, [f"{name!r}: {describe_column(entry)}" for name, entry in entries.items()])
-    withheld = "labels, limits and missing codes"
+    withheld = "the columns' labels and limits"
     if publication.left_out:
         withheld += f", and {join_first_few([repr(name) for name in publication.left_out], _MAX_LISTED)}"
     yield from wrap(f"Not published: {withheld}.")
@@ -61,7 +65,7 @@ def change_dictionary(
     draft = choose_table(draft, consortium, label, data=None, dataset=None)
     publication = confirm_publication(dictionary, draft, consortium, yes)
     if publication is not None:
-        record_dictionary(member, consortium, label, publication.columns)
+        record_dictionary(member, consortium, label, publication.columns, publication.codes)
         return
     if not has_dictionary(member, consortium, label):
         raise NotFound(f"{member.id} has published no dictionary of this table to {consortium}")
@@ -75,7 +79,7 @@ def publish_on_joining(publication: Publication | None, client: Path, consortium
     if publication is None:
         return
     member = open_member(client)
-    record_dictionary(member, consortium, None, publication.columns)
+    record_dictionary(member, consortium, None, publication.columns, publication.codes)
     if is_deployed(member, consortium):
         step = "Your functions send the dictionary once you are admitted."
     else:

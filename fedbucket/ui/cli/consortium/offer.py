@@ -188,7 +188,7 @@ def _offer(
     publication = confirm_publication(dictionary, draft, offer.consortium, yes)
     offering.store_offer(member, draft, offer, declared, index, os.urandom)
     if publication is not None:
-        record_dictionary(member, offer.consortium, offer.label, publication.columns)
+        record_dictionary(member, offer.consortium, offer.label, publication.columns, publication.codes)
     return draft
 
 

@@ -8,10 +8,15 @@ import click
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.stores import open_store
 from fedbucket.studies.members.membership import find_consortium
-from fedbucket.studies.members.shared_tables import SharedTable, find_shared_table, list_shared_tables
+from fedbucket.studies.members.shared_tables import (
+    SharedTable,
+    find_shared_table,
+    list_shared_tables,
+    warn_of_unknown_codes,
+)
 from fedbucket.tables.dictionaries.comparison import align_columns, list_differences, merge_entries
-from fedbucket.tables.dictionaries.publication import describe_column, list_published_columns
-from fedbucket.ui.cli.brief import echo_lines, format_command, wrap
+from fedbucket.tables.dictionaries.publication import describe_column, list_published_codes, list_published_columns
+from fedbucket.ui.cli.brief import echo_lines, format_command, format_notices, wrap
 from fedbucket.ui.cli.naming import default_to_deployed_bucket
 from fedbucket.ui.cli.terminal import format_readable_json, plain_errors
 from fedbucket.wording import series
@@ -63,6 +68,7 @@ def _format_table(table: SharedTable) -> Iterator[str]:
     yield from wrap("Declared: " + "; ".join(_describe_size(table, member) for member in table.examples), "  ")
     if table.undescribed:
         yield from wrap(f"No dictionary from {series(table.undescribed)}: `{table.publish_command}` sends one.", "  ")
+    yield from format_notices(list(warn_of_unknown_codes(table.without_codes)))
     for name, entries in align_columns(table.dictionaries).items():
         yield from wrap(f"{name!r}: {describe_column(merge_entries(name, list(entries.values())))}", "  ")
         for difference in list_differences(entries, list(table.dictionaries)):
@@ -83,10 +89,18 @@ def _to_json(table: SharedTable) -> dict[str, Any]:
     for member, examples in table.examples.items():
         dictionary = table.dictionaries.get(member)
         columns = None
+        codes = None
         if dictionary is not None:
             published = list_published_columns(dictionary, dictionary.person)
             columns = [column.model_dump(mode="json") for column in published]
-        members[member] = {"examples": examples, "persons": table.persons.get(member), "columns": columns}
+        if dictionary is not None and dictionary.has_codes:
+            codes = [coded.model_dump(mode="json") for coded in list_published_codes(dictionary, dictionary.person)]
+        members[member] = {
+            "examples": examples,
+            "persons": table.persons.get(member),
+            "columns": columns,
+            "codes": codes,
+        }
     differences = {}
     for name, entries in align_columns(table.dictionaries).items():
         differences[name] = list(list_differences(entries, list(table.dictionaries)))

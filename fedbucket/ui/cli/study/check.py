@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from fedbucket.client.consortium.own_codes import with_own_codes
 from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.holdout_key import preview_holdout_key
 from fedbucket.client.table_choice import select_named_table, select_table
@@ -32,6 +33,7 @@ from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.folder import find_client_files, read_folder_settings
 from fedbucket.studies.check.agreed_settings import find_agreed_settings, find_task_file
+from fedbucket.studies.check.own_labels import compare_own_labels
 from fedbucket.studies.check.preflight import run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_findings, describe_verdict
 from fedbucket.tables.checks.fitness import assess, list_implausible
@@ -128,7 +130,7 @@ def _check_client(
     if table:
         client = select_named_table(client, table)
     else:
-        client = select_table(client, settings)
+        client = with_own_codes(select_table(client, settings), settings)
     with private_scratch(choose_download_scratch(client)) as cache:
         if settings.table is not None:
             report, lines = _check_table(path, client, settings, cache, fix)
@@ -162,7 +164,12 @@ def _check_table(
         fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
         client = read_client(path).with_table(client.table_name)
     implausible = list_implausible(fitness.checked, settings.table, declaration_of(source))
-    fitness = replace(fitness, problems=[*fitness.problems, *implausible])
+    label_notices = compare_own_labels(client, settings)
+    conflicts = [notice.line for notice in label_notices if notice.code == "data-unfit"]
+    wordings = [notice.line for notice in label_notices if notice.code != "data-unfit"]
+    fitness = replace(
+        fitness, problems=[*fitness.problems, *implausible, *conflicts], notes=[*fitness.notes, *wordings]
+    )
 
     task = find_task_file(folder, client, settings)
     has_training_rows = fitness.checked.trained > 0

@@ -1,0 +1,92 @@
+"""Compare the labels in a member's dictionary with a study's. No row is read, so the result reveals none."""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from fedbucket.protocol.consortium.codes import ColumnCodes
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Category, FileFormat, Table
+from fedbucket.tables.detect.file_section import column_heading, toml_value
+from fedbucket.tables.formats.normalising import level_key, name_key
+from fedbucket.tables.rows.level_labels import LevelIndex
+from fedbucket.wording import join_first_few
+
+_MAX_LISTED = 8
+
+
+def find_moved_codes(own_labels: Mapping[str, str], agreed: LevelIndex) -> dict[str, str]:
+    """Return the member's codes whose label belongs to another of the agreed levels, each with that level."""
+    moved = {}
+    for code, label in own_labels.items():
+        meant = agreed.find_label(label)
+        read = agreed.find(code)
+        if meant is None or meant == read:
+            continue
+        level = agreed.levels[meant]
+        # A level such as "yes" states its meaning without a label. A digit does not.
+        is_misread = read is not None and not level.isdigit()
+        if level in agreed.labels or is_misread:
+            moved[code] = level
+    return moved
+
+
+def find_reworded_codes(own_labels: Mapping[str, str], agreed: LevelIndex) -> list[str]:
+    """Return the member's codes whose label is none of the agreed ones, although their level has a label."""
+    reworded = []
+    for code, label in own_labels.items():
+        read = agreed.find_code(code)
+        agreed_label = None if read is None else agreed.labels.get(agreed.levels[read])
+        if agreed_label and level_key(agreed_label) != level_key(label) and agreed.find_label(label) is None:
+            reworded.append(code)
+    return reworded
+
+
+def describe_coding(labels: Mapping[str, str], codes: list[str]) -> str:
+    """Return some codes with their labels: "1 = 'no' and 2 = 'yes'"."""
+    pairs = [f"{code} = {labels[code]!r}" if code in labels else repr(code) for code in dict.fromkeys(codes)]
+    return join_first_few(pairs, _MAX_LISTED)
+
+
+def compare_labels(table: Table, codes: Sequence[ColumnCodes], declared: FileFormat) -> Iterator[Notice]:
+    """Yield a site's conflicts with a study as "data-unfit", and other wording as "data-doubt"."""
+    by_key = {name_key(coded.name): coded.level_labels for coded in codes}
+    for name, column in table.columns.items():
+        own_labels = by_key.get(name_key(name)) or by_key.get(name_key(declared.column(name).name or name))
+        if isinstance(column, Category) and own_labels:
+            yield from _compare_column(name, LevelIndex.of(column), own_labels, declared)
+
+
+def _compare_column(
+    name: str, agreed: LevelIndex, own_labels: Mapping[str, str], declared: FileFormat
+) -> Iterator[Notice]:
+    if declared.find_writing(name) == "labels":  # the codes are not read
+        return
+    declared_levels = declared.column(name).levels or {}
+    mapping = {level_key(code): level for code, level in declared_levels.items()}
+    moved = {}
+    for code, label in own_labels.items():
+        mapped = mapping.get(level_key(code), code)
+        meant = find_moved_codes({mapped: label}, agreed).get(mapped)
+        if meant is not None:
+            moved[code] = meant
+    if moved:
+        yield Notice(
+            "data-unfit",
+            f"The codes of {name!r} have other meanings here than in the study.",
+            _describe_both(own_labels, list(moved), agreed, list(moved.values())),
+            f"In {column_heading(name)} of client.toml, declare `levels = {toml_value(declared_levels | moved)}`. "
+            'If the file has labels, as SPSS and Stata files do, declare `written_as = "labels"` instead.',
+        )
+        return
+    reworded = [code for code in find_reworded_codes(own_labels, agreed) if level_key(code) not in mapping]
+    if reworded:
+        yield Notice(
+            "data-doubt",
+            f"The labels of {name!r} are worded differently here than in the study.",
+            _describe_both(own_labels, reworded, agreed, reworded),
+            f"If their meanings differ, map the codes with `levels` in {column_heading(name)}.",
+        )
+
+
+def _describe_both(own_labels: Mapping[str, str], codes: list[str], agreed: LevelIndex, levels: list[str]) -> str:
+    agreed_coding = describe_coding(agreed.labels, sorted(levels))
+    return f"Your dictionary has {describe_coding(own_labels, codes)}, and the study has {agreed_coding}."
