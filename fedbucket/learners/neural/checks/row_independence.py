@@ -37,7 +37,8 @@ POSITIONAL_SPLIT = Notice(
     "positional-split",
     "The task splits rows by position or by a seeded shuffle, so ε does not hold for one example.",
     "Removing one row moves others into or out of training.",
-    "In data(), hold rows out by their content, as these lines do for a list of rows.",
+    "In data(), hold rows out by their content, as these lines do for a list of rows. If persons have several rows, "
+    "hash the person's identifier instead.",
     (
         "from zlib import crc32",
         "held_out = [crc32(repr(row).encode()) % 5 == 0 for row in rows]",
