@@ -142,6 +142,10 @@ class Site(ABC, Generic[Model]):
         """Return the warnings for a local run's result that this site's checks and exact scores give."""
         return []
 
+    def list_similarity_notices(self, test: str | None = None) -> list[Notice]:
+        """Return a warning if the test set, or else the site's own examples, seem to repeat persons. It is not sent."""
+        return []
+
     @property
     def compares_personalized(self) -> bool:
         """Whether a local run scores this site's personalised model, if its kind of model has one."""

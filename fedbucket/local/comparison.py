@@ -204,6 +204,9 @@ def to_summary_entries(comparison: Comparison, roster: Sequence[str]) -> dict[st
         "gains": {name: _dump_gains(federated, scores) for name, scores in baselines.items() if federated and scores},
         "by_client": {client: row for client, row in client_rows.items() if row},
     }
+    scored = federated or next(iter(comparison.federated.values()), None)
+    if scored is not None and scored.leading_metric is not None:
+        fields["leading_metric"] = scored.leading_metric
     if comparison.personalized:
         fields["personalized"] = _summarize_personalized(comparison)
     return fields

@@ -38,6 +38,7 @@ from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 log = logging.getLogger(__name__)
 
+_COMPARED_SITES = 16  # each has to load its examples again
 _CACHE_BYTES = 2**26  # the memory for all clients' cached examples, so that small files are not reread in every round
 _TEST_SET = ""  # the test set's name among the evaluation sets; the others are named after their clients
 
@@ -225,6 +226,15 @@ class LocalSites:
         study = self._federation.settings.name
         records = {client: read_comparisons(self._run.state(client), study) for client in self._roster}
         return merge_site_notices([], {client: warn_of_findings(own) for client, own in records.items()})
+
+    def similarity_notices(self) -> list[Notice]:
+        """Return warnings of examples that seem to repeat persons, in the test set and at the first sites."""
+        by_site = {client: self._site(client).list_similarity_notices() for client in self._roster[:_COMPARED_SITES]}
+        common = []
+        has_own_test_sets = self._federation.settings.is_external and self._first_site.compares_personalized
+        if self._test_source is not None and not has_own_test_sets:  # otherwise it only joins the sites' own
+            common = self._first_site.list_similarity_notices(self._test_source)
+        return merge_site_notices(common, by_site)
 
     def sample_notices(self) -> list[Notice]:
         """Return a warning if the baselines and personalised models have seen only a sample of large tables."""

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import TextIO
 
+from fedbucket.learners.results.comparison import guess_mask_metric, metric_order
 from fedbucket.learners.results.scores import PERPLEXITY
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -155,6 +156,8 @@ class Progress:
         names = list(self._metrics)[:_MAX_METRICS]
         if {"loss", PERPLEXITY} <= self._metrics.keys():  # a language model
             names = ["loss"]
+        elif (mask_metric := guess_mask_metric(self._metrics)) in self._metrics:
+            names = metric_order(self._metrics, mask_metric)[:1]
         elif "accuracy" in self._metrics:
             names = ["accuracy"]
         metrics = "".join(f"  {name} {_format_metric(self._metrics[name])}" for name in names)

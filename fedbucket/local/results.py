@@ -21,6 +21,7 @@ from fedbucket.client.ledger.without_dp import describe_without_dp, list_without
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.learners.built_in import BUILT_IN, task_file
+from fedbucket.learners.results.scores import warn_of_shape_groups
 from fedbucket.learners.tasks.tensor_roles import count_noised_weights
 from fedbucket.local.comparison import NOTHING, Comparison, compare, to_summary_entries
 from fedbucket.local.exact_curves import measure_curves
@@ -214,11 +215,13 @@ def _add_local_notices(
 ) -> None:
     """Add the notices that only a local run can find, because it has every client's rows and task."""
     local = federation.local
-    notices = [*federation.notices, *comparison_notices]
+    notices = [*federation.notices, *comparison_notices, *warn_of_shape_groups(comparison.federated.values())]
     notices += list_site_notices(federation.settings, local.rows_without_site, local.sites_per_person)
     if not federation.functions and not federation.settings.uses_sums:  # `run_notices` includes them
         notices += pool.call("preparation_notices")
     notices += _check_tasks(federation, pool)
+    if federation.kind.needs_torch and federation.settings.table is None:
+        notices += pool.call("similarity_notices")
     if comparison.alone and federation.settings.uses_sums:  # `alone` holds the local-only models' scores
         notices += pool.call("sample_notices")  # warns if the baselines saw only a sample of a large table
     if federation.functions:

@@ -7,7 +7,7 @@ from statistics import pstdev
 from typing import Any
 
 from fedbucket.learners.results.baseline_checks import is_overall_error
-from fedbucket.learners.results.comparison import metric_order
+from fedbucket.learners.results.comparison import is_accuracy, metric_order
 from fedbucket.learners.results.lenient import as_numbers
 from fedbucket.learners.results.scores import PERPLEXITY, Scores, combine_scores, drop_label_metrics, gains, is_error
 from fedbucket.local.comparison import Comparison
@@ -36,10 +36,12 @@ def warn_of_setbacks(
         return
     constant = _combine(comparison.constant, sets)
     initial = _combine(comparison.initial, sets)
-    names = metric_order(drop_label_metrics(final.metrics))
+    names = metric_order(drop_label_metrics(final.metrics), final.leading_metric)
     names.sort(key=is_error)  # a score is easier to read than a loss
     if PERPLEXITY in names:  # the accuracy of tokens can fall while a language model improves
         names = [PERPLEXITY]
+    if final.leading_metric is not None:  # so can the accuracy of a mask, once a model starts to find lesions
+        names = [name for name in names if not is_accuracy(name)]
 
     for name in names:
         if initial is not None and _is_worse_than_initial(name, final, initial, constant):

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from fedbucket.learners.results.comparison import is_accuracy
 from fedbucket.learners.results.scores import RATIO, find_label, has_known_direction, is_error
 from fedbucket.local.executor import Executor, value_of
 from fedbucket.protocol.errors import RunStopped
@@ -77,6 +78,9 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
             constant_values.setdefault(name, []).append(metrics["constant"][name])
     if summary.get("rehearsal") and "loss" in federated_values:
         federated_values = _drop_untested(federated_values)
+    if fields.leading_metric is not None:
+        names = _choose_mask_metrics(fields.leading_metric, constant_values)
+        federated_values = {name: values for name, values in federated_values.items() if name in names}
     if not federated_values:
         return False
 
@@ -88,6 +92,14 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
         if is_significant and _beats_constant(name, fmean(federated_values[name]), fmean(constant_values[name])):
             return False
     return True
+
+
+def _choose_mask_metrics(leading: str, constant_values: Mapping[str, list[float]]) -> list[str]:
+    """Return the leading metric or, if a constant is perfect in it, as in sensitivity, all but the accuracy."""
+    perfect = 0 if is_error(leading) else 1
+    if leading in constant_values and not math.isclose(fmean(constant_values[leading]), perfect, abs_tol=_MIN_GAIN):
+        return [leading]
+    return [name for name in constant_values if not is_accuracy(name)]
 
 
 def _drop_untested(values: Mapping[str, list[float]]) -> dict[str, list[float]]:

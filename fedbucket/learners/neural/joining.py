@@ -17,7 +17,7 @@ from fedbucket.learners.neural.personalization.adaptation import OUT_OF_TIME, ad
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import add_tied_names, load_into
 from fedbucket.learners.results.baseline_checks import describe_failure, warn_of_failure, warn_of_time_limit
-from fedbucket.learners.results.scores import Scores, gains, has_known_direction
+from fedbucket.learners.results.scores import Scores, gains, has_known_direction, warn_of_shape_groups
 from fedbucket.learners.results.site_fit import merge_own_notices, warn_of_better_local_model
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
@@ -54,6 +54,7 @@ def evaluate_joining(
     if "loss" not in measures:  # it is withheld
         federated.metrics.pop("loss", None)
     measures |= federated.metrics
+    notices += warn_of_shape_groups([federated])
     if local_only is None:
         return measures, merge_own_notices(notices)
 

@@ -21,6 +21,7 @@ from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.checks.input_checks import loads_without_own_code, note_large_inputs, note_large_targets
 from fedbucket.learners.neural.checks.preflight import check_task
+from fedbucket.learners.neural.checks.similar_examples import warn_of_similar_examples
 from fedbucket.learners.neural.data.script_data import measure_output_widths, to_dataset
 from fedbucket.learners.neural.faulty_examples import find_faulty_examples, warn_of_faulty_examples
 from fedbucket.learners.neural.first_model import initial_model
@@ -135,7 +136,8 @@ def personalize_copy(
         task = build_task({"model": lambda: module, "data": lambda *_: None, **functions}, "personalize()")
         dataset = to_dataset(examples, "personalize()", task)
         try:
-            return module, _adapt(task, module, dataset, batch_size, device, is_overdue)
+            notices = _adapt(task, module, dataset, batch_size, device, is_overdue)
+            return module, notices + warn_of_similar_examples({"training": dataset})
         except TaskError:  # the search costs a pass over all examples, so it waits for a failure
             module.load_state_dict(model.state_dict())
             faulty = find_faulty_examples(with_loss_per_example(task, dataset), module, dataset, device, is_overdue)
@@ -143,7 +145,11 @@ def personalize_copy(
                 raise
         valid = Subset(dataset, sorted(set(range(len(dataset))) - set(faulty)))
         notices = _adapt(task, module, valid, batch_size, device, is_overdue)
-    return module, [warn_of_faulty_examples(faulty, len(dataset)), *notices]
+    return module, [
+        warn_of_faulty_examples(faulty, len(dataset)),
+        *notices,
+        *warn_of_similar_examples({"training": valid}),
+    ]
 
 
 def _adapt(
@@ -230,7 +236,8 @@ class ScriptModel:
     ) -> tuple[Metrics, list[Notice]]:
         """Return the measures of the global model in `content`, and any warnings; raises TaskError."""
         task = self._make_task("held_out", loss=loss, collate=collate)
-        measures, notices = measure_held_out(task, content, to_dataset(held_out, "held_out", task), device)
+        examples = to_dataset(held_out, "held_out", task)
+        measures, notices = measure_held_out(task, content, examples, device, is_shared=True)
         return drop_label_metrics(measures), notices
 
     def evaluate(
@@ -241,7 +248,10 @@ class ScriptModel:
         if local_only is not None:
             local_only = replace(local_only, examples=to_dataset(local_only.examples, "training", task))
         with training_in_script():
-            return evaluate_joining(task, content, to_dataset(held_out, "held_out", task), client, local_only)
+            held_out = to_dataset(held_out, "held_out", task)
+            measures, notices = evaluate_joining(task, content, held_out, client, local_only)
+        datasets = {"training": local_only.examples if local_only else None, "held-out": held_out}
+        return measures, notices + warn_of_similar_examples(datasets)
 
     def _make_task(self, name: str, **functions: Any) -> Task:
         task = build_task({"model": self._build, "data": self._read_split, **functions}, name)

@@ -2,16 +2,24 @@
 
 import logging
 from collections.abc import Sized
-from typing import cast
+from typing import Any, cast
+
+from torch.nn import Module
+from torch.utils.data import Dataset
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.neural.checks.model_checks import drop_undefined_metrics, require_usable_metrics
+from fedbucket.learners.neural.metrics.all_scores import add_mask_loss
+from fedbucket.learners.neural.metrics.evaluation import predict_groups
+from fedbucket.learners.neural.metrics.masks import predicts_masks
+from fedbucket.learners.neural.metrics.shape_groups import measure_groups
 from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import evaluate
+from fedbucket.learners.results.scores import GROUPED_METRICS, PIXEL_ACCURACY
 from fedbucket.learners.tasks.code import excuse_failed_metrics
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
@@ -53,9 +61,23 @@ def evaluate_global_model(
         return {}, count_correct(task, module, held_out, client.device, slots, own_model)
 
     try:
-        metrics = evaluate(task, module, held_out, client.device)
+        metrics = _measure(task, module, held_out, client, is_first=assignment.is_first)
     except TaskError as error:
         log.warning("%s: %s", client.id, excuse_failed_metrics(error, settings))
         return {}, None
     require_usable_metrics(task, metrics, settings.stop)
     return drop_undefined_metrics(metrics, client.id), None
+
+
+def _measure(task: Task, module: Module, held_out: Dataset[Any], client: ClientSettings, *, is_first: bool) -> Metrics:
+    if task.has_own_metrics:
+        groups = predict_groups(task, module, held_out, client.device)
+        metrics = measure_groups(task, groups)
+        if len(groups) > 1 and is_first:
+            log.warning("%s: %s", client.id, GROUPED_METRICS)
+    else:
+        metrics = evaluate(task, module, held_out, client.device)
+    if "accuracy" in metrics and predicts_masks(task, module, held_out, client.device):
+        metrics = add_mask_loss(metrics, task, module, held_out, client.device)
+        metrics.setdefault(PIXEL_ACCURACY, metrics["accuracy"])
+    return metrics

@@ -5,6 +5,7 @@
 
 import logging
 from collections.abc import Sequence, Sized
+from contextlib import suppress
 from math import inf, nan
 from typing import TYPE_CHECKING, Any, Self, cast
 
@@ -30,11 +31,12 @@ from fedbucket.learners.neural.checks.examples import training_data
 from fedbucket.learners.neural.checks.preflight import check_lost_state
 from fedbucket.learners.neural.checks.round_time import RoundTimer
 from fedbucket.learners.neural.checks.row_independence import POSITIONAL_SPLIT, find_dependence
+from fedbucket.learners.neural.checks.similar_examples import warn_of_similar_examples
 from fedbucket.learners.neural.local_training import LocalTraining
-from fedbucket.learners.neural.metrics.all_scores import score_constant
+from fedbucket.learners.neural.metrics.all_scores import score_constant, score_task
 from fedbucket.learners.neural.metrics.constant import is_language_model
-from fedbucket.learners.neural.metrics.evaluation import evaluate_checked, predictions
-from fedbucket.learners.neural.metrics.scoring import score, score_output
+from fedbucket.learners.neural.metrics.evaluation import evaluate_checked, predict_groups
+from fedbucket.learners.neural.metrics.scoring import score_output
 from fedbucket.learners.neural.model_building import bind_base
 from fedbucket.learners.neural.personalization.adaptation import find_persons, personalize_module
 from fedbucket.learners.neural.preparation.model_comparison import ModelComparison
@@ -127,7 +129,7 @@ class NeuralSite(Site[Module]):
 
     def check_test_set(self, test: str) -> None:
         # Skip a task's own metrics, because they may be undefined for an untrained model.
-        evaluate = predictions if self._task.has_own_metrics else evaluate_checked
+        evaluate = predict_groups if self._task.has_own_metrics else evaluate_checked
         evaluate(self._task, self._kind.open_module(), self._test_set(test), "cpu")
 
     def find_row_dependence(self) -> Notice | None:
@@ -149,6 +151,17 @@ class NeuralSite(Site[Module]):
             return []
         return [Notice("lost-state", capitalize_first(note)) for note in notes]
 
+    def list_similarity_notices(self, test: str | None = None) -> list[Notice]:
+        if self.settings.table is not None:  # a table names its persons in a column, and has its own checks
+            return []
+        datasets: dict[str, Dataset[Any] | None] = {}
+        with suppress(TaskError):  # a task with its own train() may have no such split
+            if test is None:
+                datasets["training"] = self._training_rows()
+        with suppress(TaskError):
+            datasets["held-out" if test is None else "test"] = self._evaluation_rows(test)
+        return warn_of_similar_examples(datasets)
+
     def open_model(self, data: bytes) -> Module:
         module = self._kind.open_module()
         load_into(module, data)
@@ -158,7 +171,7 @@ class NeuralSite(Site[Module]):
         rows = self._evaluation_rows(test)
         if rows is None:
             return None
-        return score(self._task, model, rows, self._device)
+        return score_task(self._task, model, rows, self._device)
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
         """Score a table model by the task's metrics, after converting its outputs to the network's scale."""

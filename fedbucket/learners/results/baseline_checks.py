@@ -52,8 +52,8 @@ def describe_failure(baseline: Scores, federated: Scores, constant: Scores | Non
         failed.insert(0, name)
 
     gains_over_constant = gains(baseline, constant)
-    accuracy = gains_over_constant.get("accuracy")
-    if accuracy is not None and (accuracy.gain if accuracy.low is None else accuracy.low) > 0:
+    leading = gains_over_constant.get(federated.leading_metric or "accuracy")
+    if leading is not None and (leading.gain if leading.low is None else leading.low) > 0:
         return None  # a site that lacks some classes has a high loss, however well it trains
     for name in failed:
         highest_gain = gains_over_constant[name].high

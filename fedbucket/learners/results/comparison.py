@@ -6,6 +6,7 @@ gain is an improvement. The baseline "alone" is trained on one site's rows (loca
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -13,7 +14,14 @@ from typing import Any, Literal
 
 from fedbucket.aliases import renamed_arguments, renamed_fields
 from fedbucket.learners.results.lenient import as_mapping, as_number, as_numbers, as_text
-from fedbucket.learners.results.scores import PERPLEXITY, Gain, has_known_direction
+from fedbucket.learners.results.scores import (
+    CONSTANT_LOSS,
+    PERPLEXITY,
+    PIXEL_ACCURACY,
+    Gain,
+    has_known_direction,
+    is_error,
+)
 
 LocalModel = Literal["additive", "boosting"]
 
@@ -23,6 +31,8 @@ LOCAL_MODELS = ("alone", "alone_boosting", BEST_ALONE)
 MODEL_ORDER = ("federated", *LOCAL_MODELS, "pooled", "pooled_boosting", "initial", "constant", "personalized")
 
 _LEADING_METRICS = ("auc", "log_loss", "calibration_error", "predicted_over_observed", "accuracy", "r2")
+_ACCURACY = re.compile(r"(?!.*balanced).*(accuracy|(?<![a-z])acc(?![a-z]))", re.IGNORECASE)
+_OVERLAP = re.compile(r"dice|dsc|(?<![a-z])(m|mean)?iou", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -59,26 +69,57 @@ class ClientResult:
     best_alone_model: str | None = None
 
 
-def metric_order(names: Iterable[str]) -> list[str]:
+def metric_order(names: Iterable[str], mask_metric: str | None = None) -> list[str]:
     """Return the metric names in display order: `_LEADING_METRICS` first, then the others alphabetically.
 
     A language model is judged by its loss, because its accuracy can rise while its probabilities get worse.
+
+    Args:
+        mask_metric: the metric that judges a model of masks. The loss follows it, and any accuracy comes last.
     """
     names = list(names)
+    if mask_metric is not None:
+        return sorted(names, key=lambda name: (name != mask_metric, name != "loss", is_accuracy(name), name))
     leading = ("loss", PERPLEXITY, *_LEADING_METRICS) if PERPLEXITY in names else _LEADING_METRICS
     ranks = {name: rank for rank, name in enumerate(leading)}
     rank_of_others = len(ranks)
     return sorted(names, key=lambda name: (ranks.get(name, rank_of_others), name))
 
 
-def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str, MetricComparison]:
+def is_accuracy(metric: str) -> bool:
+    """Return whether a metric is a share of correct labels, such as "accuracy" or "pixel_acc"."""
+    return bool(_ACCURACY.match(metric))
+
+
+def choose_mask_metric(own_metrics: Iterable[str]) -> str:
+    """Return the user's first metric that is no accuracy, if its direction is known; otherwise the loss."""
+    first = next((name for name in own_metrics if not is_accuracy(name)), "loss")
+    return first if has_known_direction(first) else "loss"
+
+
+def guess_mask_metric(names: Iterable[str]) -> str | None:
+    """Return `choose_mask_metric` where only names are known, as of shared metrics; None unless they suggest masks.
+
+    The user's order is lost there, so a measure of overlap comes first.
+    """
+    names = sorted(names)
+    overlaps = [name for name in names if _OVERLAP.search(name) and has_known_direction(name)]
+    if not overlaps and PIXEL_ACCURACY not in names:
+        return None
+    others = [name for name in names if name not in ("loss", CONSTANT_LOSS) and has_known_direction(name)]
+    return choose_mask_metric([*sorted(overlaps, key=is_error), *others])
+
+
+def results_of(
+    models: Mapping[str, Any], gains: Mapping[str, Any], mask_metric: str | None = None
+) -> dict[str, MetricComparison]:
     """Regroup metrics and gains, which are keyed by model, into one comparison per metric.
 
     Metrics that the federated model lacks are dropped. A metric without a known direction gets no gains.
     """
     metrics_by_model = {model: as_numbers(metrics) for model, metrics in models.items()}
     results = {}
-    for name in metric_order(metrics_by_model.get("federated", {})):
+    for name in metric_order(metrics_by_model.get("federated", {}), mask_metric):
         values = {model: metrics[name] for model, metrics in metrics_by_model.items() if name in metrics}
         stored_gains = {model: as_mapping(by_name).get(name) for model, by_name in gains.items()}
         metric_gains = _parse_gains(stored_gains) if has_known_direction(name) else {}
@@ -87,10 +128,10 @@ def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str,
 
 
 @renamed_arguments(found="entry")
-def client_result(client: str, entry: Mapping[str, Any]) -> ClientResult:
+def client_result(client: str, entry: Mapping[str, Any], mask_metric: str | None = None) -> ClientResult:
     """Parse a client's entry in the per-client evaluation of a summary."""
     gains = {"alone": entry.get("gains"), BEST_ALONE: entry.get("gains_over_best_alone")}
-    results = results_of(as_mapping(entry.get("metrics")), gains)
+    results = results_of(as_mapping(entry.get("metrics")), gains, mask_metric)
     # "personalized_gains" are those over "alone", which is the best local-only model if the client has no other.
     personalized = as_mapping(entry.get("personalized_gains_over_best_alone", entry.get("personalized_gains")))
     return ClientResult(

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 
 from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import CI, Row, Table
-from fedbucket.learners.results.scores import Gain, Scores, gains
+from fedbucket.learners.results.scores import Gain, Scores, gains, warn_of_shape_groups
 from fedbucket.wording import capitalize_first, format_gain, label, metric, model_label
 
 _COMPARED_MODELS = {"federated": "the federated model", BEST_ALONE: "your better local model"}
@@ -22,10 +22,11 @@ def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
         by_metric = gains(scores["personalized"], scores[model])
         if not by_metric:
             continue
-        main_metric = metric_order(by_metric)[0]
+        main_metric = metric_order(by_metric, scores["personalized"].leading_metric)[0]
         gain = by_metric[main_metric]
         gain_text = f"the gain in {label(main_metric)} is {format_gain(main_metric, gain)}"
         yield f"The personalised model is {_phrase_comparison(gain)} {phrase}: {gain_text}."
+    yield from map(str, warn_of_shape_groups(scores.values()))
 
 
 def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
@@ -37,7 +38,7 @@ def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
         common_metrics.intersection_update(scores[model].metrics)
 
     rows = []
-    for name in metric_order(common_metrics):
+    for name in metric_order(common_metrics, scores["personalized"].leading_metric):
         values = (metric(name, scores[model].metrics[name]) for model in models)
         rows.append(Row(label(name), (*values, format_gain(name, gain_by_metric[name]))))
     model_headings = [capitalize_first(model_label(model)) for model in models]

@@ -6,6 +6,8 @@ from math import sqrt
 from statistics import fmean, stdev
 from typing import Literal
 
+from pydantic import Field
+
 from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.notices import Notice
@@ -16,8 +18,15 @@ Answer = Literal["majority class", "mean", "constant"]
 
 RATIO = "predicted_over_observed"  # it is best at 1, so a difference in it is no gain
 PERPLEXITY = "perplexity"  # only a model that predicts tokens gets it
+PIXEL_ACCURACY = "pixel_accuracy"  # among shared metrics, it repeats the accuracy to show that this is a mask's
 CONSTANT_LOSS = "loss_of_constant"
 NO_LOWER_LOSS = "On held-out examples, the model's loss is no lower than that of a constant prediction."
+GROUPED_METRICS = Notice(
+    "grouped-metrics",
+    "The outputs differ in shape, so your metrics are means over groups of equal shape, weighted by examples.",
+    "That is not the metric of the whole set, unless it is a mean over examples, such as the mean Dice per scan. A "
+    "group whose metric is NaN is left out.",
+)
 
 _ERROR_METRIC_WORDS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
 _ERROR_METRIC_WORDS |= {"err", "eer", "mase", "medae", "wape", "crps", "ppl", "kl", "hd", "assd", "pinball", "huber"}
@@ -54,11 +63,15 @@ class Scores(Document):
         metrics: the metrics on all of these rows. A metric that is not finite is left out.
         partial: the metrics with each group of rows left out in turn, for the jackknife. Models that are evaluated on
             the same rows have the same groups. Empty if there are too few rows, or if a subset cannot be evaluated.
+        leading_metric: the metric that judges a model of masks; None for any other model.
+        shape_groups: the number of groups of equal shape over which the user's own metrics are averaged.
     """
 
     rows: int
     metrics: Metrics
     partial: tuple[Metrics, ...] = ()
+    leading_metric: str | None = Field(None, exclude_if=lambda name: name is None)
+    shape_groups: int = Field(1, exclude_if=lambda groups: groups == 1)
 
 
 class ConstantScores(Scores):
@@ -164,6 +177,11 @@ def note_unknown_directions(metrics: Iterable[str]) -> list[Notice]:
     return [Notice("data-remark", sentence, remedy='To get one, choose a name such as "NAME_score" or "NAME_error".')]
 
 
+def warn_of_shape_groups(score_sets: Iterable[Scores]) -> list[Notice]:
+    """Return a warning if any of these scores are averages over groups of equal shape."""
+    return [GROUPED_METRICS] if any(scores.shape_groups > 1 for scores in score_sets) else []
+
+
 @renamed_arguments(over="reference")
 def gains(model: Scores, reference: Scores) -> dict[str, Gain]:
     """Return the gain of `model` over another model on the same rows, by metric."""
@@ -237,7 +255,8 @@ def combine_scores(score_sets: Sequence[Scores]) -> Scores:
                 jackknife_sample = metrics.copy()
                 jackknife_sample[index] = metrics_without_group
                 partial.append(_mean(jackknife_sample, weights))
-    return Scores(rows=sum(weights), metrics=_mean(metrics, weights), partial=tuple(partial))
+    leading = score_sets[0].leading_metric
+    return Scores(rows=sum(weights), metrics=_mean(metrics, weights), partial=tuple(partial), leading_metric=leading)
 
 
 def _mean(metrics: Sequence[Metrics], weights: Sequence[int] | None = None) -> Metrics:

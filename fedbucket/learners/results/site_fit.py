@@ -1,5 +1,6 @@
 """Warn, once for all sites, that a script's federated model does not fit some of them."""
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -20,16 +21,25 @@ _FINDINGS: Mapping[Code, str] = {
 
 
 def warn_of_better_local_model(federated: Scores, local: Scores) -> list[Notice]:
-    """Warn if a local-only model is significantly better or, without intervals, has a notably lower loss."""
+    """Warn if a local-only model is significantly better or, without intervals, has a notably lower loss.
+
+    Masks are judged by their leading metric alone.
+    """
     by_metric = {name: gain for name, gain in gains(federated, local).items() if has_known_direction(name)}
+    judged = "loss"
+    notable = _NOTABLE_LOSS if federated.rows >= _MIN_ROWS else math.inf
+    if federated.leading_metric is not None:
+        judged = federated.leading_metric if federated.leading_metric in by_metric else "loss"
+        by_metric = {name: gain for name, gain in by_metric.items() if name == judged}
+        notable = _NOTABLE_LOSS * max(1, _MIN_ROWS / federated.rows)  # a site often has only a few scans
     upper_limits = {name: gain.high for name, gain in by_metric.items() if gain.high is not None}
     worse = metric_order(name for name, high in upper_limits.items() if high < 0)
-    can_judge_loss = not upper_limits and "loss" in by_metric and federated.rows >= _MIN_ROWS
+    can_judge_size = not upper_limits and judged in by_metric
     if worse:
         name = worse[0]
         verdict = "significantly better"
-    elif can_judge_loss and -by_metric["loss"].gain > _NOTABLE_LOSS * abs(local.metrics["loss"]):
-        name = "loss"
+    elif can_judge_size and -by_metric[judged].gain > notable * abs(local.metrics[judged]):
+        name = judged
         verdict = "better"
     else:
         return []

@@ -253,7 +253,7 @@ def plot_rounds(run: RunFacts) -> list[Figure]:
     measured: set[str] = set()
     for round_ in run.rounds:
         measured.update(run.measured(round_))
-    names = metric_order(measured)
+    names = metric_order(measured, run.leading_metric)
     if not names:
         return []
     plots = tuple(_plot_metric(run, name) for name in names)

@@ -18,7 +18,7 @@ from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import Exhibit, Table
 from fedbucket.learners.results.gains import gains_of
 from fedbucket.learners.results.lenient import as_mapping
-from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS, RATIO, note_unknown_directions
+from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS, RATIO, is_error, note_unknown_directions
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.baseline_exhibits import (
@@ -236,7 +236,7 @@ def _describe_personalized_losers(run: RunFacts, name: str) -> Iterator[str]:
 def _describe_personalizing_harm(run: RunFacts, name: str) -> Iterator[str]:
     """Yield a sentence if the personalised models score far below the federated model."""
     clients = tuple(client for client in run.by_client if name in client.personalized_gains)
-    if not clients or name not in {"accuracy", "auc", "r2"}:
+    if not clients or name not in {"accuracy", "auc", "r2", run.leading_metric} or is_error(name):
         return
     means = average_sites(replace(run, by_client=clients), name)
     if means["federated"] - means["personalized"] >= _LARGE_SCORE_DROP:
@@ -277,7 +277,7 @@ def _answer_from_shared_metrics(run: RunFacts) -> Answer | None:
     if newest is None or not any(round_.cohort for round_ in run.rounds if round_.number < newest.number):
         return None
     means = newest.shared_mean
-    name = metric_order(means)[0]
+    name = metric_order(means, run.leading_metric)[0]
     reporting = sum(name in metrics for metrics in newest.shared_metrics.values())
     sites = f"{reporting} of {len(run.clients)} sites" if reporting else "the sites"
     opening = f"For the model after round {newest.number} of {run.closed_rounds}, {sites} reported "

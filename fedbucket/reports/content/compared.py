@@ -55,11 +55,13 @@ class Compared:
 
     @property
     def metrics(self) -> list[str]:
-        """The names of all metrics, accuracy first."""
+        """The names of all metrics, with the leading one first."""
         names: set[str] = set()
+        mask_metric = None
         for entry in self.runs.values():
             names.update(entry.metrics)
-        return metric_order(names)
+            mask_metric = mask_metric or entry.run.leading_metric
+        return metric_order(names, mask_metric)
 
     @property
     def in_json(self) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from fedbucket.learners.results.comparison import (
     ClientResult,
     MetricComparison,
     client_result,
+    guess_mask_metric,
     mean_of,
     results_of,
 )
@@ -118,6 +119,7 @@ class RunFacts:
         purpose: the study's stated purpose.
         waiting: whether the study awaits approvals.
         not_taking_part: a phrase for each group of members that miss rounds, such as "approval expired: lyon".
+        leading_metric: the metric that judges a model of masks; None for any other model.
     """
 
     name: str
@@ -143,6 +145,7 @@ class RunFacts:
     purpose: str | None = None
     waiting: bool = False
     not_taking_part: tuple[str, ...] = ()
+    leading_metric: str | None = None
 
     @property
     def closed_rounds(self) -> int:
@@ -189,7 +192,10 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
     test_metrics = dict(fields.metrics)
     for model in LOCAL_MODELS:  # each client has its own local-only models, so average their metrics
         test_metrics[model] = mean_of(as_mapping(fields.metrics.get(model)))
-    by_client = [client_result(client, as_mapping(entry)) for client, entry in fields.by_client.items()]
+    leading = fields.leading_metric
+    if leading is None and not fields.by_client:
+        leading = guess_mask_metric({name for round_ in parsed_rounds for name in round_.shared_mean})
+    by_client = [client_result(client, as_mapping(entry), leading) for client, entry in fields.by_client.items()]
 
     planned_rounds = fields.planned_rounds
     if planned_rounds is None:
@@ -205,7 +211,7 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
         planned_rounds=planned_rounds,
         clients=tuple(fields.clients) or _list_clients(parsed_rounds),
         rounds=parsed_rounds,
-        results=results_of(test_metrics, fields.gains),
+        results=results_of(test_metrics, fields.gains, leading),
         by_client=tuple(by_client),
         constant=fields.constant or "constant",
         test_examples=fields.test_examples or None,
@@ -222,6 +228,7 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
         purpose=as_text(fields.purpose),
         waiting=bool(fields.waiting),
         not_taking_part=tuple(fields.not_taking_part),
+        leading_metric=leading,
     )
 
 

@@ -157,6 +157,7 @@ class RunSummary(_Section):
     test_examples: int | None = None
     constant: str | None = None  # the name of the constant baseline
     constant_fitted_to: str | None = None  # "scored rows" or "training rows"
+    leading_metric: str | None = None  # the metric that judges a model of masks
     metrics: _Object = {}  # on the test set, by model
     gains: _Object = {}  # the gains of the federated model on the test set, by baseline
     by_client: _Object = {}

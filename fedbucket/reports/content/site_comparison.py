@@ -30,7 +30,7 @@ def average_sites(run: RunFacts, name: str) -> dict[str, float]:
 
 def list_site_metrics(run: RunFacts) -> list[str]:
     """Return the names of the metrics that were measured at any site, with the report's main metric first."""
-    return metric_order({name for client in run.by_client for name in client.results})
+    return metric_order({name for client in run.by_client for name in client.results}, run.leading_metric)
 
 
 def has_boosting(run: RunFacts) -> bool:

@@ -72,7 +72,7 @@ def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, A
     measured_names: set[str] = set()
     for round_ in run.rounds:
         measured_names.update(run.measured(round_))
-    metrics = metric_order(measured_names)
+    metrics = metric_order(measured_names, run.leading_metric)
     typical_round = find_typical_round(run.rounds)
     uses_sums = settings is not None and settings.uses_sums
     return {

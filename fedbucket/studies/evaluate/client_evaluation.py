@@ -9,7 +9,7 @@ from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibratio
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.baseline_checks import describe_failure, name_local_models, warn_of_failure
 from fedbucket.learners.results.made_up import require_real_study
-from fedbucket.learners.results.scores import ClientEvaluation, Scores
+from fedbucket.learners.results.scores import ClientEvaluation, Scores, warn_of_shape_groups
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.scale import warn_of_samples
 from fedbucket.protocol import keys
@@ -88,6 +88,8 @@ def evaluate_global_model(
             f"{client.data}: expected training rows and held-out rows, which the evaluation needs. A task returns them "
             "for the split 'validation'; for a table, run `fedbucket check` on your client.toml"
         )
+    notices += warn_of_shape_groups([federated_scores])
+    notices += site.list_similarity_notices()
     constant_scores = site.score_constant()
     failure = None if settings.uses_sums else describe_failure(local_scores, federated_scores, constant_scores)
     if failure is not None:

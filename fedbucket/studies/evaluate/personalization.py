@@ -36,6 +36,7 @@ class Personalization:
             site has no held-out rows.
         refitted: the model after a second fit that includes the held-out rows, if any. `file` then holds this model.
         sampled_share: the share of the site's rows that the model was fitted on. It is below 1 for a large table.
+        data_notices: the warnings about the site's examples.
     """
 
     model: Personalized
@@ -43,18 +44,19 @@ class Personalization:
     scores: dict[str, Scores]
     refitted: Personalized | None = None
     sampled_share: float = 1.0
+    data_notices: tuple[Notice, ...] = ()
 
     @property
     def notices(self) -> list[Notice]:
         """The warnings about the fit."""
         if self.sampled_share == 1:
-            return []
+            return list(self.data_notices)
         sentence = f"The table is large, so the model was personalised on a sample of {percent(self.sampled_share)}."
         detail = (
             "Your local-only models used the same sample, and could be better if fitted on all rows. "
             "Scores use every held-out row."
         )
-        return [Notice("sampled-baselines", sentence, detail)]
+        return [Notice("sampled-baselines", sentence, detail), *self.data_notices]
 
     @property
     def refit_note(self) -> str:
@@ -95,14 +97,15 @@ def personalize(
     site = open_agreed_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
     personalized, runnable_model = site.personalize(global_model)
     personalized_scores = site.score(runnable_model)
+    notices = tuple(site.list_similarity_notices())
     if not personalized_scores:  # there are no held-out rows
         file = dump_personalized(personalized, global_model, client.id, site.schema)
-        return Personalization(personalized, file, scores={}, sampled_share=site.sampled_share)
+        return Personalization(personalized, file, scores={}, sampled_share=site.sampled_share, data_notices=notices)
 
     refitted = site.refit_personalized(global_model)
     file = dump_personalized(refitted or personalized, global_model, client.id, site.schema)
     scores = _compare_models(site, global_model, personalized_scores)
-    return Personalization(personalized, file, scores, refitted, site.sampled_share)
+    return Personalization(personalized, file, scores, refitted, site.sampled_share, notices)
 
 
 def _compare_models(site: Site[Any], global_model: bytes, personalized_scores: Scores) -> dict[str, Scores]:

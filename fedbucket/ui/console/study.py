@@ -8,7 +8,7 @@ from flask import Blueprint, Response, send_file
 
 from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.results.comparison import metric_order
+from fedbucket.learners.results.comparison import guess_mask_metric, metric_order
 from fedbucket.protocol.errors import NotFound, StoreError, UpgradeNeeded
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.privacy.earlier_training import read_earlier_training
@@ -169,9 +169,8 @@ def _describe_progress(view: View) -> list[str]:
     latest_metrics: dict[str, float] = {}
     for round_metrics in view.metrics.values():
         latest_metrics.update(round_metrics)
-    lines = [
-        f"Latest {label(name)}: {metric(name, latest_metrics[name])}." for name in metric_order(set(latest_metrics))
-    ]
+    names = metric_order(latest_metrics, guess_mask_metric(latest_metrics))
+    lines = [f"Latest {label(name)}: {metric(name, latest_metrics[name])}." for name in names]
     lines += [f"{capitalize_first(line)}." for line in describe_void_rounds(view.status)]
     if view.privacy:
         lines.append(f"A site that answered every round has spent {view.privacy}.")

@@ -65,6 +65,9 @@ def simulate(
 
     The run has the settings of `new_from_model`, and real noise and secure aggregation. No real budget is charged.
 
+    If persons have several rows, such as visits or slices, make one example of each person and join them in `collate`,
+    also without noise. Otherwise the baselines and personalising overfit, and intervals are too narrow.
+
     Args:
         model: a module, which stays unchanged, or a function that builds one.
         data: a dict with each site's data set, in any form that `Round.train` takes; or one data set, with `sites`.
@@ -76,7 +79,8 @@ def simulate(
         rounds, learning_rate, clip_norm, sampling_probability, self_tuning: as in `new_from_model`.
         local_epochs, batch_size, proximal: FedAvg without noise, as in `new_from_model`.
         collate: makes a batch from a list of examples.
-        metrics: metrics(output, target), which returns further measures of the test set by name.
+        metrics: metrics(output, target), which returns further measures of the test set by name. For masks, the first
+            decides the comparison. If outputs differ in shape, it is called on each shape, and averaged by examples.
         private_score: also score the final model privately on `test`, as the real study would. One common test set is
             divided among the sites, up to their numbers of training examples.
         scores: your own private scores, as in `Round.train`.

@@ -9,14 +9,18 @@ from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.metrics.constant import fit_constant, name_constant
-from fedbucket.learners.neural.metrics.evaluation import evaluate, predictions
+from fedbucket.learners.neural.metrics.evaluation import predict_groups
+from fedbucket.learners.neural.metrics.masks import predicts_masks
 from fedbucket.learners.neural.metrics.measures import (
+    Constant,
     compute_measures,
     score_measures,
     total_batches,
 )
-from fedbucket.learners.neural.metrics.scoring import score_replaced_output
+from fedbucket.learners.neural.metrics.scoring import score, score_replaced_output
+from fedbucket.learners.neural.metrics.shape_groups import measure_groups
 from fedbucket.learners.neural.task import Task
+from fedbucket.learners.results.comparison import choose_mask_metric
 from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
@@ -25,9 +29,43 @@ from fedbucket.protocol.records import Metrics
 def score_module(task: Task, module: Module, rows: Dataset[Any], device: str = "cpu") -> Scores:
     """Return a module's scores. The task must come from `with_loss_per_example`."""
     scores = score_measures(task, module, rows, device=device)
+    own_metrics: Metrics = {}
     if task.has_own_metrics:
-        return _add_own_metrics(scores, evaluate(task, module, rows, device))
+        groups = predict_groups(task, module, rows, device)
+        own_metrics = measure_groups(task, groups)
+        scores = _add_own_metrics(scores, own_metrics).model_copy(update={"shape_groups": len(groups)})
+    if predicts_masks(task, module, rows, device):
+        return scores.model_copy(update={"leading_metric": choose_mask_metric(own_metrics)})
     return scores
+
+
+def score_task(task: Task, module: Module, rows: Dataset[Any], device: str = "cpu") -> Scores:
+    """Return a module's scores by a task's metrics alone, unless they cannot judge its masks."""
+    return _judge_masks(score(task, module, rows, device), task, module, rows, device)
+
+
+def _judge_masks(
+    scores: Scores, task: Task, module: Module, rows: Dataset[Any], device: str, constant: Constant | None = None
+) -> Scores:
+    """Name the leading metric if a task predicts masks."""
+    if not predicts_masks(task, module, rows, device):
+        return scores
+    metrics = add_mask_loss(scores.metrics, task, module, rows, device, constant)
+    return scores.model_copy(update={"metrics": metrics, "leading_metric": choose_mask_metric(scores.metrics)})
+
+
+def add_mask_loss(
+    metrics: Metrics, task: Task, module: Module, rows: Dataset[Any], device: str, constant: Constant | None = None
+) -> Metrics:
+    """Return a task's metrics of masks, with its loss if that must lead and is missing."""
+    has_unknown_loss = task.trains_itself and task.has_own_metrics and not task.has_own_loss
+    if "loss" in metrics or choose_mask_metric(metrics) != "loss" or has_unknown_loss:
+        return metrics
+    with suppress(TaskError):  # the loss may accept only the crops that it trains on
+        measures = compute_measures(total_batches(task, module, rows, device, constant))
+        if "loss" in measures:
+            return metrics | {"loss": measures["loss"]}
+    return metrics
 
 
 def score_best_constant(task: Task, module: Module, rows: Dataset[Any], device: str = "cpu") -> ConstantScores | None:
@@ -41,9 +79,10 @@ def score_best_constant(task: Task, module: Module, rows: Dataset[Any], device: 
         lowest_loss = compute_measures(total_batches(task, module, rows, device, constant=best))["loss"]
         scores = scores.model_copy(update={"metrics": scores.metrics | {"loss": lowest_loss}})
     if task.has_own_metrics:
-        output, targets = predictions(task, module, rows, device)
+        groups = predict_groups(task, module, rows, device)
+        groups = [group._replace(output=constant(group.output, group.targets)) for group in groups]
         with suppress(TaskError):  # a metric may be undefined for a constant
-            scores = _add_own_metrics(scores, task.metrics(constant(output, targets), targets))
+            scores = _add_own_metrics(scores, measure_groups(task, groups))
     return ConstantScores(**dict(scores), answer="constant")
 
 
@@ -59,9 +98,10 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
         if constant is None:
             raise TaskError(f"{task.path}: no constant prediction minimises the loss")
         scores = score_replaced_output(task, module, dataset, constant)
+        scores = _judge_masks(scores, task, module, dataset, "cpu", constant)
         if not task.has_own_metrics:
             return ConstantScores(**dict(scores), answer="majority class")
-        output, targets = predictions(task, module, trained, "cpu")
+        output, targets, *_ = predict_groups(task, module, trained, "cpu")[0]
         return ConstantScores(**dict(scores), answer=name_constant(constant(output, targets), targets))
 
 

@@ -1,6 +1,7 @@
 """Find the best prediction that ignores the inputs, under any loss. A model must beat it to have learned anything.
 
-As in r², a task's or a script's constant is fitted to the examples on which it is then measured.
+As in r², a task's or a script's constant is fitted to the examples on which it is then measured. It therefore has
+only a few values.
 """
 
 import math
@@ -9,17 +10,26 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Size, Tensor
 from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.data.classes import IGNORED
-from fedbucket.learners.neural.data.collation import Batch, load_batches
-from fedbucket.learners.neural.data.structures import count_rows, list_tensors, map_tensors, mark_row_lists, to_device
+from fedbucket.learners.neural.data.collation import Batch
+from fedbucket.learners.neural.data.structures import (
+    count_rows,
+    list_row_shapes,
+    list_tensors,
+    map_tensors,
+    mark_row_lists,
+    to_device,
+)
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.metrics.constant_values import average_values, choose_value_shapes, share_classes
 from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.measures import Constant, align_labels, align_tokens
 from fedbucket.learners.neural.metrics.risks import find_scores, with_scores
+from fedbucket.learners.neural.metrics.scored_batches import load_scored_batches
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import Answer
 from fedbucket.protocol.errors import TaskError
@@ -47,30 +57,64 @@ def fit_constant(
     output = to_device(output, "cpu")
     if align_tokens(module, batch, output) is not None:  # the tokens' shares in a few texts would fit only those texts
         return None
-    if task.has_own_loss and isinstance(output, Mapping) and "loss" in output:
-        output = with_scores(output, find_scores(output))  # a constant has no loss that the model computed
+    output = _without_loss(task, output)
     with task.blamed("data()"):
-        targets = [
-            _read_targets(part) for parts in load_batches(task, dataset, batch_size=_BATCH_SIZE) for part in parts
-        ]
-    mean_loss = partial(_compute_mean_loss, task, output, targets)
+        targets = [_read_targets(part) for parts in load_scored_batches(task, dataset, _BATCH_SIZE) for part in parts]
+    outputs = [output] * len(targets)  # the form of each batch's output
     aligned = align_labels(output, batch.targets)
     if aligned is not None:
+        mean_loss = partial(_compute_mean_loss, task, list_row_shapes(output), outputs, targets)
         has_one_label = aligned[0].ndim == 2 and len(list_tensors(output)) == 1
         should_minimise = task.has_own_loss and has_one_label and not keeps_shares
         return _fit_classes(aligned[0], targets, mean_loss if should_minimise else None)
 
-    tensors = list_tensors(output)
     rows = count_rows(_read_targets(batch))
-    if not all(tensor.is_floating_point() and tensor.shape[:1] == (rows,) for tensor in tensors):
+    if not all(tensor.is_floating_point() and tensor.shape[:1] == (rows,) for tensor in list_tensors(output)):
         return None
-    starts = _list_starts(output, targets)
+    if len({list_row_shapes(part) for part in targets}) > 1:
+        outputs, targets = _list_forms(task, module, dataset, device)
+    return _fit_values(task, outputs, targets)
+
+
+def _without_loss(task: Task, output: Any) -> Any:
+    if task.has_own_loss and isinstance(output, Mapping) and "loss" in output:
+        return with_scores(output, find_scores(output))  # a constant has no loss that the model computed
+    return output
+
+
+def _list_forms(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[list[Any], list[Any]]:
+    """Return each batch's output and targets. To save memory, all outputs but the first keep only their shapes."""
+    outputs: list[Any] = []
+    targets = []
+    for batch, device_output in run_batches(task, module, dataset, device):
+        output = _without_loss(task, to_device(device_output, "cpu"))
+        if outputs:
+            output = map_tensors(lambda tensor: tensor.new_zeros(()).expand_as(tensor), output)
+        outputs.append(output)
+        targets.append(_read_targets(batch))
+    return outputs, targets
+
+
+def _fit_values(task: Task, outputs: Sequence[Any], targets: Sequence[Any]) -> Constant | None:
+    """Return the constant of a model that is no classifier, from the form of each batch's output, and its targets."""
+    row_shapes = [list_row_shapes(output) for output in outputs]
+    if len({tuple(map(len, shapes)) for shapes in row_shapes}) > 1:  # such as one tensor per time step
+        return None
+    shapes = choose_value_shapes(row_shapes, rows=sum(map(count_rows, targets)))
+    starts = _list_starts(shapes, outputs, targets)
     if task.has_own_metrics and not task.has_own_loss:  # its train() may minimise any loss
-        values: Tensor | None = _guess_scale(starts, tensors, targets)
+        values: Tensor | None = _guess_scale(starts, list_tensors(outputs[0]), targets)
     else:
-        start = min(starts, key=lambda values: mean_loss(values).item())
-        values = minimise(mean_loss, start)
-    return None if values is None else lambda batch_output, _: _repeat(values, output, batch_output)
+        mean_loss = partial(_compute_mean_loss, task, shapes, outputs, targets)
+        values = minimise(mean_loss, min(starts, key=lambda start: mean_loss(start).item()))
+    if values is None:
+        return None
+
+    def predict(output: Any, _targets: Any) -> Any:
+        form = outputs[0] if all(shapes == own for own in row_shapes) else _without_loss(task, output)
+        return _repeat(values, shapes, form, count_rows(output))
+
+    return predict
 
 
 def is_language_model(task: Task, module: Module, dataset: Dataset[Any]) -> bool:
@@ -90,7 +134,7 @@ def name_constant(output: Any, targets: Any) -> Answer:
     """Return what a constant's `output` is, given the targets to which it was fitted."""
     if align_labels(output, targets) is not None:
         return "majority class"
-    *means, values = _list_starts(output, [targets])
+    *means, values = _list_starts(list_row_shapes(output), [output], [targets])
     if not any(torch.allclose(values, mean, rtol=_SAME_VALUE) for mean in means):
         return "constant"
     return "majority class" if _are_binary([targets]) else "mean"
@@ -117,11 +161,11 @@ def _fit_classes(
     labels = torch.cat([batch[batch != IGNORED].long() for batch in targets])
     if not len(labels) or labels.min() < 0 or labels.max() >= classes:
         return None
-    shares = torch.bincount(labels, minlength=classes) / len(labels)
+    shares, is_pooled = share_classes(labels, classes)
     are_probabilities = (scores >= 0).all() and torch.allclose(scores.sum(dim=1).float(), torch.ones(1), atol=1e-3)
     normalise = partial(torch.softmax if are_probabilities else torch.log_softmax, dim=0)
     logits = shares.clamp(min=_MIN_SHARE).log()
-    if mean_loss is not None:
+    if mean_loss is not None and not is_pooled:
         best_logits = minimise(lambda trial: mean_loss(normalise(trial)), logits)
         if best_logits is not None:
             logits = best_logits
@@ -137,32 +181,44 @@ def _fit_classes(
     return predict
 
 
-def _list_starts(output: Any, targets: Sequence[Any]) -> list[Tensor]:
+def _list_starts(shapes: Sequence[Size], outputs: Sequence[Any], targets: Sequence[Any]) -> list[Tensor]:
     """Return flat values to start from: the mean output and, if it has that size, the mean target on three scales."""
-    mean_output = torch.cat([tensor.double().mean(dim=0).ravel() for tensor in list_tensors(output)])
-    if not all(isinstance(batch, Tensor) and batch[0].numel() == len(mean_output) for batch in targets):
-        return [mean_output]
-    mean = torch.cat([batch.reshape(len(batch), -1) for batch in targets]).mean(dim=0, dtype=torch.float64)
+    mean_output = average_values([list_tensors(outputs[0])], shapes)
+    shaped_targets = []
+    for output, batch in zip(outputs, targets, strict=True):
+        row_shapes = list_row_shapes(output)
+        sizes = [shape.numel() for shape in row_shapes]
+        if not isinstance(batch, Tensor) or batch[0].numel() != sum(sizes):
+            return [mean_output]
+        parts = torch.split(batch.reshape(len(batch), -1), sizes, dim=1)
+        shaped_targets.append([part.reshape(len(batch), *shape) for part, shape in zip(parts, row_shapes, strict=True)])
+    mean = average_values(shaped_targets, shapes)
     return [mean, mean.logit(eps=_MIN_SHARE), mean.clamp(min=_MIN_SHARE).log(), mean_output]
 
 
-def _repeat(values: Tensor, output: Any, batch: Any) -> Any:
-    """Return the flat `values` in the form of `output`, once for each row of `batch`."""
-    parts = iter(torch.split(values, [tensor[0].numel() for tensor in list_tensors(output)]))
+def _repeat(values: Tensor, shapes: Sequence[Size], output: Any, rows: int) -> Any:
+    """Return the flat `values`, whose parts have these `shapes`, in the form of `output` with so many rows."""
+    parts = zip(torch.split(values, [shape.numel() for shape in shapes]), shapes, strict=True)
 
     def fill(tensor: Tensor) -> Tensor:
-        row = next(parts).to(tensor.dtype).reshape(tensor.shape[1:])
-        return row.expand(count_rows(batch), *row.shape).contiguous()
+        part, shape = next(parts)
+        row_shape = [size if own == 1 else own for own, size in zip(shape, tensor.shape[1:], strict=True)]
+        return part.to(tensor.dtype).reshape(shape).expand(rows, *row_shape).contiguous()
 
     return map_tensors(fill, output)
 
 
-def _compute_mean_loss(task: Task, output: Any, targets: Sequence[Any], values: Tensor) -> Tensor:
+def _compute_mean_loss(
+    task: Task, shapes: Sequence[Size], outputs: Sequence[Any], targets: Sequence[Any], values: Tensor
+) -> Tensor:
     """Return the mean loss of a constant; infinity if the loss does not accept it."""
-    try:
-        sums = [task.loss(_repeat(values, output, batch), batch).sum() * count_rows(batch) for batch in targets]
-    except TaskError:
-        return torch.tensor(math.inf)
+    sums = []
+    for output, batch in zip(outputs, targets, strict=True):
+        rows = count_rows(batch)
+        try:
+            sums.append(task.loss(_repeat(values, shapes, output, rows), batch).sum() * rows)
+        except TaskError:
+            return torch.tensor(math.inf)
     mean = torch.stack(sums).sum() / sum(map(count_rows, targets))
     return mean if mean.isfinite() else torch.tensor(math.inf)
 

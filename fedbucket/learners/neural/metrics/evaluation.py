@@ -15,23 +15,30 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.data.classes import (
-    IGNORED,
     predicts_next_token,
     predicts_tokens,
     sum_cross_entropies,
     tally_rows,
 )
-from fedbucket.learners.neural.data.collation import Batch, collate_examples, load_batches
+from fedbucket.learners.neural.data.collation import Batch, collate_examples
 from fedbucket.learners.neural.data.structures import (
     call_model,
+    copy_row_marks,
     count_rows,
-    join_rows,
     list_tensors,
     map_tensors,
     mark_row_lists,
     to_device,
 )
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.metrics.scored_batches import load_scored_batches, rejoin_parts
+from fedbucket.learners.neural.metrics.shape_groups import (
+    Predicted,
+    group_by_shape,
+    join_predicted,
+    measure_groups,
+    number_rows,
+)
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import PERPLEXITY
 from fedbucket.protocol.errors import TaskError
@@ -70,18 +77,37 @@ def evaluate_checked(task: Task, module: Module, dataset: Dataset[Any], device: 
     if not task.has_own_metrics:
         tally = tally_split(task, module, dataset, device)
         return metrics_of_tally(tally.rows, tally.has_tokens), tally.is_finite
-    output, target = predictions(task, module, dataset, device)
-    metrics = task.metrics(output, target)
-    has_finite_output = any(tensor.isfinite().any() for tensor in list_tensors(output))
-    return metrics, has_finite_output
+    groups = predict_groups(task, module, dataset, device)
+    has_finite_output = any(tensor.isfinite().any() for group in groups for tensor in list_tensors(group.output))
+    return measure_groups(task, groups), has_finite_output
+
+
+def predict_groups(task: Task, module: Module, dataset: Dataset[Any], device: str) -> list[Predicted]:
+    """Return the outputs and targets of all of `dataset`, on the CPU, as metrics() gets them; raises TaskError."""
+    batches, reads_tokens = _predict_batches(task, module, dataset, device)
+    with task.blamed("evaluation"):
+        return group_by_shape(task, batches, reads_tokens=reads_tokens)
 
 
 def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[Any, Any]:
     """Return the outputs of `module` for all of `dataset`, and the targets, on the CPU; raises TaskError.
 
-    Where rows differ in length, outputs are padded with 0, and integer targets with -100.
-    Lists with one entry per example are concatenated.
+    Where rows differ in length, outputs are padded with 0, and integer targets with -100. A metric could count that
+    padding, so it gets `predict_groups` instead. Lists with one entry per example are concatenated.
     """
+    batches, _ = _predict_batches(task, module, dataset, device)
+    with task.blamed("evaluation"):
+        joined = join_predicted(batches)
+    return joined.output, joined.targets
+
+
+def has_integer_inputs(inputs: Any) -> bool:
+    """Return whether a batch's inputs may hold tokens."""
+    return any(tensor.dtype in (torch.int32, torch.int64) for tensor in list_tensors(inputs))
+
+
+def _predict_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[list[Predicted], bool]:
+    """Return each batch's outputs and targets, ready for `join_rows`, and whether the inputs may hold tokens."""
     outputs = []
     targets = []
     sizes = []
@@ -90,6 +116,7 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         targets.append(batch.targets)
         sizes.append(batch.rows)
     del output  # it may hold a large attention cache
+    reads_tokens = has_integer_inputs(batch.inputs)
     batch_count = len(sizes)  # without the extra batch that may be added below
 
     are_tensors = isinstance(outputs[0], Tensor) and isinstance(targets[0], Tensor)
@@ -102,18 +129,19 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         sizes.append(probe.rows)
 
     with task.blamed("evaluation"):
-        # Find the lists that have one entry per row, by comparing their lengths with the batches' sizes. Mark them in
-        # the first batch, so that `join_rows` concatenates them.
-        outputs[0] = mark_row_lists(sizes, *outputs)
-        targets[0] = mark_row_lists(sizes, *targets)
-        can_join_targets = count_rows(targets[0]) > 0  # 0 if they contain neither a tensor nor a marked list
+        # Find the lists that have one entry per row, by comparing their lengths with the batches' sizes. Mark them,
+        # so that `join_rows` concatenates them.
+        marked_output = mark_row_lists(sizes, *outputs)
+        marked_targets = mark_row_lists(sizes, *targets)
+        can_join_targets = count_rows(marked_targets) > 0  # 0 if they contain neither a tensor nor a marked list
         if not can_join_targets and batch_count > 1:
             raise TaskError(
                 f"{task.path}: collate() gives a {type(targets[0]).__name__} as the targets, which cannot be joined "
                 "across batches: expected tensors, such as a graph's y, or a list with one entry per example"
             )
-        joined_outputs = join_rows(outputs[:batch_count], rows=sizes[:batch_count])
-        return joined_outputs, join_rows(targets[:batch_count], IGNORED)
+        outputs = [copy_row_marks(part, marked_output) for part in outputs[:batch_count]]
+        targets = [copy_row_marks(part, marked_targets) for part in targets[:batch_count]]
+    return number_rows(outputs, targets, sizes[:batch_count]), reads_tokens
 
 
 def _run_other_size(task: Task, module: Module, dataset: Dataset[Any], device: str, size: int) -> tuple[Batch, Any]:
@@ -193,7 +221,7 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
     with task.blamed("evaluation"):
         (first_row,) = collate_examples(task, [dataset[0]])
         size = _choose_batch_size(first_row.inputs, run(first_row))
-        loader = iter(load_batches(task, dataset, batch_size=size))
+        loader = iter(load_scored_batches(task, dataset, size))
     while True:
         # The yield stays outside `task.blamed`, so that the caller's own errors are not reported as the task's.
         with task.blamed("evaluation"):
@@ -201,6 +229,8 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
             if parts is None:
                 return
             results = [(part, run(part)) for part in parts]
+            if task.has_own_loss:
+                results = rejoin_parts(results)
         yield from results
 
 

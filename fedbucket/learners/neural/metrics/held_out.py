@@ -12,10 +12,11 @@ from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.metrics.constant import fit_constant
 from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.example_loss import with_loss_per_example
+from fedbucket.learners.neural.metrics.masks import predicts_masks
 from fedbucket.learners.neural.metrics.measures import compute_measures, total_batches, warn_of_event_count
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import add_tied_names, load_into
-from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS
+from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS, PIXEL_ACCURACY
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -38,14 +39,21 @@ _TOO_FEW = Notice(
 )
 
 
-def measure_held_out(task: Task, model: bytes, held_out: Dataset[Any], device: str) -> tuple[Metrics, list[Notice]]:
+def measure_held_out(
+    task: Task, model: bytes, held_out: Dataset[Any], device: str, *, is_shared: bool = False
+) -> tuple[Metrics, list[Notice]]:
     """Return the measures of the global model in the weight file `model`, and the warnings that follow from them."""
     with keep_generators():
         task = with_loss_per_example(task, held_out)
         module = task.model(seed=0)  # a new module, which cannot carry these examples into training
         load_into(module, add_tied_names(module, model))
         require_suitable_loss(task, module, held_out, device)
-    return measure_module(task, module, held_out, device)
+    measures, notices = measure_module(task, module, held_out, device)
+    if is_shared and "accuracy" in measures:
+        with keep_generators():
+            if predicts_masks(task, module, held_out, device):
+                measures[PIXEL_ACCURACY] = measures["accuracy"]
+    return measures, notices
 
 
 def require_suitable_loss(task: Task, module: Module, held_out: Dataset[Any], device: str) -> None:

@@ -18,7 +18,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 
-_MAX_LABELS = 100  # more columns are taken for a mask or an image
+MAX_LABELS = 100  # more columns are taken for a mask or an image
 
 
 class Labels(NamedTuple):
@@ -34,7 +34,7 @@ def read_labels(task: Task, output: Any, targets: Any) -> Labels | None:
     scores = find_scores(output)
     if not isinstance(scores, Tensor) or not isinstance(targets, Tensor) or scores.shape != targets.shape:
         return None
-    if scores.ndim != 2 or not 1 < scores.shape[1] <= _MAX_LABELS:
+    if scores.ndim != 2 or not 1 < scores.shape[1] <= MAX_LABELS:
         return None
     outcomes = targets.cpu().double()
     is_known = (outcomes == 0) | (outcomes == 1)

@@ -8,7 +8,7 @@ and of labels. `task.blamed(…)` turns an error in its block into a TaskError.
 
 import math
 import warnings
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Sequence, Sized
 from typing import Any, cast
 
 import torch
@@ -17,13 +17,20 @@ from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.data.classes import IGNORED
 from fedbucket.learners.neural.data.collation import load_batches
-from fedbucket.learners.neural.data.structures import count_rows, join_rows, map_tensors, select_rows
+from fedbucket.learners.neural.data.structures import count_rows, join_rows
 from fedbucket.learners.neural.metrics.evaluation import (
     MetricCounts,
     metrics_of_tally,
-    predictions,
+    predict_groups,
     run_batches,
     tally_split,
+)
+from fedbucket.learners.neural.metrics.shape_groups import (
+    Predicted,
+    average_groups,
+    measure_rows,
+    number_rows,
+    replace_scalars_with_nan,
 )
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import Scores
@@ -39,12 +46,13 @@ def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu"
     """Return the scores of `module` on all of `dataset`; raises TaskError."""
     if not task.has_own_metrics:
         return _score_tally(task, dataset, tally_split(task, module, dataset, device))
-    return _score_with_own_metrics(task, dataset, *predictions(task, module, dataset, device))
+    return _score_with_own_metrics(task, dataset, predict_groups(task, module, dataset, device))
 
 
 def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
     """Score another kind of model's predictions for `dataset`, given as `output`, with the task's own metrics()."""
-    return _score_with_own_metrics(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
+    groups = number_rows([torch.from_numpy(output)], [_join_targets(task, dataset)], [len(output)])
+    return _score_with_own_metrics(task, dataset, groups)
 
 
 def score_replaced_output(
@@ -52,8 +60,10 @@ def score_replaced_output(
 ) -> Scores:
     """Return the scores of constant(output, targets), which replaces the module's output."""
     if task.has_own_metrics:
-        output, targets = predictions(task, module, dataset, "cpu")
-        return _score_with_own_metrics(task, dataset, _replace_scalars_with_nan(constant(output, targets)), targets)
+        groups = []
+        for group in predict_groups(task, module, dataset, "cpu"):
+            groups.append(group._replace(output=replace_scalars_with_nan(constant(group.output, group.targets))))
+        return _score_with_own_metrics(task, dataset, groups)
     batch, output = next(run_batches(task, module, dataset, "cpu"))
     scores, _ = task.align_classes(constant(output, batch.targets), batch.targets)
     by_position = scores.movedim(1, -1).flatten(end_dim=-2)
@@ -68,31 +78,27 @@ def _join_targets(task: Task, dataset: Dataset[Any]) -> Any:
         return join_rows(targets, fill=IGNORED)  # shorter rows of labels are padded with the ignored label
 
 
-def _replace_scalars_with_nan(output: Any) -> Any:
-    """Replace scalars, such as a model's own loss, with NaN.
-
-    A scalar summarises the model's output on all rows, so it would be wrong for a subset or for a constant answer.
-    """
-
-    def replace_scalar(tensor: torch.Tensor) -> torch.Tensor:
-        if tensor.ndim == 0:
-            return torch.tensor(math.nan)
-        return tensor
-
-    return map_tensors(replace_scalar, output)
-
-
-def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
+def _score_with_own_metrics(task: Task, dataset: Dataset[Any], groups: Sequence[Predicted]) -> Scores:
+    results = [task.metrics(group.output, group.targets) for group in groups]
 
     def measure(mask: torch.Tensor | None) -> Metrics:
         if mask is None:
-            return task.metrics(output, target)
-        with task.blamed("selecting rows"):  # not every output has one entry per row
-            return task.metrics(*select_rows((_replace_scalars_with_nan(output), target), mask))
+            return average_groups(groups, results)
+        kept_groups = []
+        kept_results = []
+        for group, metrics in zip(groups, results, strict=True):
+            is_kept = mask[group.rows]
+            if is_kept.any():
+                kept_groups.append(group._replace(rows=group.rows[is_kept]))
+                kept_results.append(metrics if is_kept.all() else measure_rows(task, group, is_kept))
+        return average_groups(kept_groups, kept_results)
 
-    if not count_rows(target):  # the targets cannot be divided into rows, so there is no jackknife
-        return Scores(rows=len(cast(Sized, dataset)), metrics=_drop_non_finite(measure(None)), partial=())
-    return _jackknife(_find_examples(task, dataset, count_rows(target)), measure)
+    rows = sum(count_rows(group.targets) for group in groups)
+    if rows:
+        scores = _jackknife(_find_examples(task, dataset, rows), measure)
+    else:  # the targets cannot be divided into rows, so there is no jackknife
+        scores = Scores(rows=len(cast(Sized, dataset)), metrics=_drop_non_finite(measure(None)), partial=())
+    return scores.model_copy(update={"shape_groups": len(groups)})
 
 
 def _score_tally(task: Task, dataset: Dataset[Any], tally: MetricCounts) -> Scores:

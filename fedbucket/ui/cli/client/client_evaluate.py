@@ -133,7 +133,7 @@ def _compare_models(evaluation: ClientEvaluation) -> dict[str, MetricComparison]
     all_gains = {model: gains(evaluation.federated, scores) for model, scores in baselines.items()}
 
     results = {}
-    for name in metric_order(evaluation.federated.metrics):
+    for name in metric_order(evaluation.federated.metrics, evaluation.federated.leading_metric):
         values = {model: scores.metrics[name] for model, scores in all_scores.items() if name in scores.metrics}
         metric_gains = {model: by_metric[name] for model, by_metric in all_gains.items() if name in by_metric}
         results[name] = MetricComparison(name, values, metric_gains if has_known_direction(name) else {})

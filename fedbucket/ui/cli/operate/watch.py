@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import click
 
-from fedbucket.learners.results.comparison import metric_order
+from fedbucket.learners.results.comparison import guess_mask_metric, metric_order
 from fedbucket.learners.results.made_up import MADE_UP_ROWS
 from fedbucket.protocol.endings import AS_INTENDED
 from fedbucket.protocol.records import Metrics
@@ -99,7 +99,7 @@ def format_view(view: View, by_state: bool = False) -> str:
 def _format_curves(metrics: Mapping[int, Metrics]) -> list[str]:
     lines = []
     names = {name for round_metrics in metrics.values() for name in round_metrics}
-    for name in metric_order(names):
+    for name in metric_order(names, guess_mask_metric(names)):
         values = [round_metrics[name] for round_metrics in metrics.values() if name in round_metrics]
         latest = metric(name, values[-1])
         curve = draw_sparkline(values[-_CURVE_ROUNDS:])
