@@ -21,7 +21,7 @@ pytestmark = pytest.mark.lengthy
 CODEBOOK = """name,type,levels,limits,label,missing
 sex,category,1 = male; 2 = female,,Sex of the patient,
 ward,category,1 = medicine; 2 = surgery; 3 = <b>icu</b>; 9 = missing,,,
-children,integer,,0 to 8,,
+children,integer,0 = none; 8 = eight or more,0 to 8,,
 age,integer,,18 to 110,,{age_code}
 died,category,{died},,,
 """
@@ -29,8 +29,9 @@ LABELS = {
     "sex": {1: "male", 2: "female"},
     "ward": {1: "medicine", 2: "surgery", 3: "<b>icu</b>", 9: "missing"},
     "died": {1: "yes", 2: "no"},
+    "children": {0: "none", 8: "eight or more"},
 }
-NUMBER_LABELS = {"children": {0: "none", 8: "eight or more"}, "age": {999: "keine Angabe", 998: "keine Angabe"}}
+NUMBER_LABELS = {"age": {999: "keine Angabe", 998: "keine Angabe"}}
 FILES = {"codes": "rows.csv", "labels": "rows.csv", "spss": "rows.sav", "stata": "rows.dta"}
 
 

@@ -35,11 +35,12 @@ COLUMNS = {
     "day": [str(date(2001, 1, 1) + timedelta(row)) for row in range(ROWS)],
     "ward": ["main"] * HALF + [f"w{row}" for row in range(HALF)],
     "disease": ["none"] * HALF + SPELLINGS[:HALF],
+    "code": [f"c{row}" for row in range(ROWS)],
     "y": ["0", "1"] * HALF,
 }
 # The rows of the neighbours: one with a new value in each column, and a copy of each end of the table.
 ADDED_ROWS = [
-    {"age": "104", "days": "-77", "day": "2003-05-06", "ward": "", "disease": SPELLINGS[-1], "y": "1"},
+    {"age": "104", "days": "-77", "day": "2003-05-06", "ward": "", "disease": SPELLINGS[-1], "code": "x", "y": "1"},
     {name: cells[0] for name, cells in COLUMNS.items()},
     {name: cells[-1] for name, cells in COLUMNS.items()},
 ]
@@ -78,6 +79,11 @@ def spellings_as_levels(values):
     return schema({"disease": category("cancer", "other", *values)})
 
 
+def texts_as_numbers(values):
+    labels = {f"0.{number:02d}": value for number, value in enumerate(values)}
+    return schema({"code": NUMERIC | {"level_labels": labels}})
+
+
 def rare_values_as_labels(values):
     labels = {f"c{number}": value for number, value in enumerate(values)}
     return schema({"ward": category("a", "b", *labels, level_labels=labels)})
@@ -102,6 +108,7 @@ DIALS = {
     codes_that_fill_the_empty_level: COLUMNS["ward"][HALF:],
     rare_values_as_levels: COLUMNS["ward"][HALF:],
     spellings_as_levels: SPELLINGS[1:HALF],
+    texts_as_numbers: COLUMNS["code"],
     rare_values_as_labels: COLUMNS["ward"][HALF:],
     spellings_as_labels: SPELLINGS[1:HALF],
     labels_of_listed_codes: COLUMNS["ward"][HALF:],

@@ -14,7 +14,7 @@ from fedbucket.protocol.privacy.absence_cost import describe_absence_cost
 from fedbucket.protocol.privacy.earlier_training import EarlierTraining, state_model_privacy
 from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_both_totals
 from fedbucket.protocol.privacy.statement import NO_PRIVACY, list_subjects
-from fedbucket.protocol.settings import Category, FederationSettings, Guarantee, Table
+from fedbucket.protocol.settings import Date, FederationSettings, Guarantee, Table
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.wording import join_first_few
 
@@ -109,7 +109,7 @@ def describe_level_labels(table: Table, most_columns: int | None = None) -> Iter
     """Yield what each column's codes mean, the target's first. `most_columns` also shortens each list."""
     names = sorted(table.columns, key=lambda name: name != table.target)
     columns = [(name, table.columns[name]) for name in names]
-    labelled = [(name, column) for name, column in columns if isinstance(column, Category) and column.level_labels]
+    labelled = [(name, column) for name, column in columns if not isinstance(column, Date) and column.level_labels]
     for name, column in labelled[:most_columns]:
         pairs = [f"{level} = {label!r}" for level, label in column.level_labels.items()]
         yield f"In {name!r}, {join_first_few(pairs, most_columns or SHEET_NAMES)}."

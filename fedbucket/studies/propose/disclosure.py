@@ -50,8 +50,7 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
 
 def _describe_column(column: Numeric | Category | Date) -> str:
     if isinstance(column, Category):
-        labels = "".join(f"; {level!r} means {label!r}" for level, label in column.level_labels.items())
-        return f"categories {', '.join(map(repr, column.levels))}{labels}"
+        return f"categories {', '.join(map(repr, column.levels))}"
     text: str = column.kind
     if column.range:
         low, high = column.range
@@ -77,9 +76,11 @@ def _describe_numeric_settings(column: Numeric) -> Iterator[str]:
 
 
 def _describe_codes(column: Numeric | Category | Date) -> str:
-    if not column.missing_codes:
-        return ""
-    return f"; missing codes {', '.join(map(repr, column.missing_codes))}"
+    labels = {} if isinstance(column, Date) else column.level_labels
+    text = "".join(f"; {code!r} means {label!r}" for code, label in labels.items())
+    if column.missing_codes:
+        text += f"; missing codes {', '.join(map(repr, column.missing_codes))}"
+    return text
 
 
 def _describe_label_and_unit(column: Numeric | Category | Date) -> str:

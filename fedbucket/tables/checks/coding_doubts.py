@@ -8,7 +8,12 @@ from datetime import date
 
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.checks.checking import Checked
-from fedbucket.tables.checks.label_doubts import describe_clash, describe_file_labels, describe_lost_numbers
+from fedbucket.tables.checks.label_doubts import (
+    describe_clash,
+    describe_file_labels,
+    describe_lost_numbers,
+    describe_moved_points,
+)
 from fedbucket.tables.checks.number_profile import NumberProfile
 from fedbucket.tables.checks.typical_sizes import describe_other_unit
 from fedbucket.tables.detect.date_order import describe_assumed_order
@@ -44,6 +49,7 @@ def _examine_column(name: str, detection: Detection, checked: Checked, table: Ta
         return
     if isinstance(column, Numeric):
         missing_codes = (*declared.missing, *declared.column(name).missing, *column.missing_codes)
+        yield describe_moved_points(column, readings)
         yield describe_lost_numbers(name, readings, missing_codes)
     profile = checked.profiles[name]
     placeholders = describe_placeholders(name, table, profile, detection.declared, detection.codes.get(name, ()))

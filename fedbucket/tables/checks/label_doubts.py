@@ -7,8 +7,9 @@ from typing import NamedTuple
 import numpy as np
 
 from fedbucket.protocol.file_names import list_matching
-from fedbucket.protocol.settings import Category, FileFormat
+from fedbucket.protocol.settings import Category, FileFormat, Numeric
 from fedbucket.tables.detect.file_section import column_heading, toml_value
+from fedbucket.tables.dictionaries.label_conflicts import find_moved_codes
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.rows.level_labels import LevelIndex
 from fedbucket.tables.rows.parsing import ParsedCells
@@ -66,6 +67,15 @@ def describe_lost_numbers(name: str, readings: Readings, missing_codes: tuple[st
         f"`missing = {toml_value(lost[:_MAX_LISTED])}` in {column_heading(name)}. If it is an answer, remove its label "
         "from the file, or ask for `plausible` limits around it"
     )
+
+
+def describe_moved_points(column: Numeric, readings: Readings) -> str | None:
+    """Describe the value labels of a numeric column that the study gives to other numbers."""
+    agreed = LevelIndex(list(column.level_labels), column.level_labels)
+    moved = find_moved_codes({code: reading.label for code, reading in readings.items()}, agreed)
+    if not moved:
+        return None
+    return f"has {_quote(readings, list(moved))}, unlike the study: if the scale is reversed, recode the file"
 
 
 def describe_file_labels(name: str, column: Category, readings: Readings) -> str | None:

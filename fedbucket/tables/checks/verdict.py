@@ -8,7 +8,7 @@ schema under which one person's row changes the decision. So a refusal depends o
   are never added, because the coordinator could choose levels or missing codes whose total lies just at the threshold.
 - how many numbers or dates are unreadable, or outside the range. The range is first widened to a fixed, coarse grid, so
   that its ends cannot be aimed at one person's value. A predicted risk's range is always 0 to 1. A column is not
-  judged at all if the schema chooses which of its cells count: by missing codes, or by an unusual date format.
+  judged at all if the schema chooses which of its cells count: by missing codes, labels or an unusual date format.
 - how many lines are malformed, and how many cells contradict the declaration.
 
 A cell with a value label of its file always counts as fit, because such labels often derive from the rows.
@@ -23,7 +23,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedbucket.protocol.errors import LimitExceeded, TaskError
-from fedbucket.protocol.settings import Category, Date, FileFormat, Table
+from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.checks.checking import Checked, CheckedColumn, check
 from fedbucket.tables.checks.fitness import (
     FREQUENT,
@@ -137,6 +137,8 @@ def _has_fixed_counts(table: Table, name: str, declared: FileFormat) -> bool:
     column = table.columns[name]
     if isinstance(column, Category):  # each text has its own count
         return True
+    if getattr(column, "level_labels", None):  # they choose which texts are readable
+        return False
     own_codes = {*declared.missing, *declared.column(name).missing}
     return own_codes.issuperset(column.missing_codes) and not _has_unusual_date_format(table, name, declared)
 
@@ -159,7 +161,8 @@ def count_labelled_rows(checked: Checked, table: Table) -> int:
     target = table.columns[table.target]
     levels = (*target.levels, *target.level_labels.values()) if isinstance(target, Category) else ()
     lists_missing_marker = not all(map(level_key, levels))  # such as "NA"
-    if target.missing_codes or lists_missing_marker:
+    has_number_labels = isinstance(target, Numeric) and bool(target.level_labels)  # such as "none"
+    if target.missing_codes or lists_missing_marker or has_number_labels:
         return checked.rows
     return checked.rows - _count_without_labels(checked, table.target).missing
 

@@ -15,6 +15,7 @@ from fedbucket.tables.dictionaries.sheets import Row, Sheet, find_sheet, heading
 from fedbucket.tables.dictionaries.type_names import TYPES, match_type, match_type_name
 from fedbucket.tables.dictionaries.typed_values import Limits
 from fedbucket.tables.formats.normalising import parse_number
+from fedbucket.tables.rows.labelled_numbers import may_be_answer, may_mean_no_answer, states_amount
 from fedbucket.wording import join_first_few
 
 _HEADINGS = {
@@ -264,10 +265,27 @@ def _read_number(entry: Entry, row: Row, has_decimal_commas: bool) -> Entry:
             levels[code] = label
 
     minimum, maximum = limits
-    lists_all_values = limits == (None, None) or set(typed_values.list_integers(limits)) == levels.keys()
-    if len(levels) > 1 and lists_all_values:  # otherwise they only label some points of a scale
+    non_values = [
+        code for code, label in levels.items() if label and _marks_no_value(parse_number(code), label, limits)
+    ]
+    is_list_of_codes = limits == (None, None) and len(levels) - len(non_values) > 1
+    if not is_list_of_codes:
+        entry = entry.without_levels(non_values)
+        levels = {code: label for code, label in levels.items() if code not in non_values}
+    if len(levels) > 1 and (is_list_of_codes or set(typed_values.list_integers(limits)) == levels.keys()):
         return replace(entry, kind="category", levels=tuple(levels), level_labels=levels)
-    return replace(entry, minimum=minimum, maximum=maximum)
+    return replace(entry, minimum=minimum, maximum=maximum, level_labels=levels)  # they label some points of a scale
+
+
+def _marks_no_value(code: float, label: str, limits: Limits) -> bool:
+    """Return whether a number's labelled code stands for a missing value, as 999 = "Refusal" does."""
+    low, high = limits
+    if states_amount(code, label):
+        return False
+    if (low is not None and code < low) or (high is not None and code > high):
+        return True
+    is_negative_point = low is not None and code < 0
+    return may_mean_no_answer(label) if is_negative_point else not may_be_answer(code, label)
 
 
 def _read_category(entry: Entry, row: Row, type_: str, has_decimal_commas: bool) -> Entry:

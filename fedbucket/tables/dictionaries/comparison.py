@@ -59,13 +59,18 @@ def merge_entries(name: str, entries: Sequence[Entry]) -> Entry:
         entries[0],
         name=name,
         unit=units[0][0] if units else None,
-        levels=tuple(ordered_levels or sort_levels(levels)),
+        levels=tuple(ordered_levels or sort_levels(levels)) if kind == "category" else (),
         level_labels=labels,
         missing_codes=tuple(code for code in entries[0].missing_codes if level_key(code) in shared_keys),
         is_ordered=ordered_levels is not None,
         is_integer=all(entry.is_integer for entry in entries),
         reason=None if len(levels) > 1 else entries[0].reason,
     )
+
+
+def _index_entry(entry: Entry) -> LevelIndex:
+    """Return the index of a category's levels, or of a number's labelled values."""
+    return LevelIndex(entry.levels or list(entry.level_labels), entry.level_labels)
 
 
 def _merge_labels(entries: Sequence[Entry]) -> dict[str, str]:
@@ -88,14 +93,17 @@ def _describe_labels(entry: Entry, agreed: LevelIndex) -> tuple[str, str] | None
     agreed_coding = describe_coding(agreed.labels, sorted(moved.values()) or codes)
     difference = f"has {describe_coding(entry.level_labels, codes)}, instead of {agreed_coding}"
     if moved:
-        return difference, "The codes have other meanings there. Such a member can approve only if it maps them."
+        return (
+            difference,
+            "The codes have other meanings there. Such a member can approve only if it maps or recodes them.",
+        )
     return difference, "Check that they mean the same."
 
 
 def list_differences(entries: Mapping[str, Entry], members: Sequence[str]) -> Iterator[str]:
     """Yield how the members' entries for one column differ, such as "lacks the level 'icu' at north"."""
     merged = merge_entries("", list(entries.values()))
-    index = LevelIndex(merged.levels, merged.level_labels)
+    index = _index_entry(merged)
     members_by_difference = defaultdict(list)
     for member in members:
         entry = entries.get(member)
@@ -108,7 +116,7 @@ def list_differences(entries: Mapping[str, Entry], members: Sequence[str]) -> It
         elif other_labels := _describe_labels(entry, index):
             difference = f"{other_labels[0]},"
         else:
-            difference = _describe_lacking(_list_unused(index, entry.levels))
+            difference = _describe_lacking(_list_unused(index, entry.levels)) if merged.levels else ""
         if difference:
             members_by_difference[difference].append(member)
     for difference, names in members_by_difference.items():
@@ -122,7 +130,7 @@ def combine_dictionaries(source: str, dictionaries: ByMember) -> Dictionary:
     persons = set()
     for name, entries in align_columns(dictionaries).items():
         entry = merge_entries(name, list(entries.values()))
-        index = LevelIndex(entry.levels, entry.level_labels)
+        index = _index_entry(entry)
         differences = series(list(list_differences(entries, list(dictionaries))) or [""])
         if len(entries) < len(dictionaries):
             entry = replace(entry, reason="is not in every member's dictionary")
@@ -138,7 +146,7 @@ def combine_dictionaries(source: str, dictionaries: ByMember) -> Dictionary:
             sentence = f"{name!r} is drafted with the most usual labels, but it {differences}."
             remedy = "If the meanings differ, those members must map their codes, with `levels` in [file]."
             notices.append(Notice("unlike-dictionary", sentence, remedy=remedy))
-        elif all(_list_unused(index, own.levels) for own in entries.values()):
+        elif entry.levels and all(_list_unused(index, own.levels) for own in entries.values()):
             notices.append(
                 Notice(
                     "unlike-dictionary",
@@ -181,6 +189,8 @@ def _compare_column(table: Table, name: str, column: Numeric | Category | Date, 
         return f"is {_name_kind(entry)}, and not a {_KINDS[column.kind]}", "Its values may be misread."
     if isinstance(column, Numeric) and _has_other_unit(entry, column.unit):
         return f"is in {entry.unit!r}, and not in {column.unit!r}", "No value is converted unless the member does so."
+    if isinstance(column, Numeric):
+        return _describe_labels(entry, LevelIndex(list(column.level_labels), column.level_labels))
     if not isinstance(column, Category):
         return None
 

@@ -62,4 +62,4 @@ def _convert_column(name: str, column: Numeric | Category | Date, table: Table) 
     is_never_negative = name in table.non_negative or (name == table.target and table.never_negative)
     if minimum is None and is_never_negative:
         minimum = 0.0
-    return replace(entry, unit=column.unit, minimum=minimum, maximum=maximum)
+    return replace(entry, unit=column.unit, level_labels=column.level_labels, minimum=minimum, maximum=maximum)

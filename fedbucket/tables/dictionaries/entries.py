@@ -26,7 +26,7 @@ class Entry:
 
     Attributes:
         levels: a category's values as the data spell them, in the dictionary's order.
-        level_labels: what the levels mean, for those that are codes.
+        level_labels: what the levels mean, for those that are codes; or the labels of some of a number's values.
         minimum, maximum: the limits beyond which a number is impossible. They say nothing about typical values.
         missing_codes: the values that stand for a missing one.
         missing_labels: the labels of those that were levels.
@@ -80,7 +80,8 @@ class Entry:
     def without_levels(self, codes: Collection[str]) -> "Entry":
         """Return the entry in which these codes stand for a missing value, and are no levels."""
         levels = tuple(level for level in self.levels if level not in codes)
-        labels = {level: self.level_labels[level] for level in levels if level in self.level_labels}
+        labelled = levels if self.kind == "category" else [code for code in self.level_labels if code not in codes]
+        labels = {level: self.level_labels[level] for level in labelled if level in self.level_labels}
         dropped_labels = [self.level_labels[code] for code in codes if self.level_labels.get(code)]
         missing_labels = tuple(filter(None, map(tidy_label, [*self.missing_labels, *dropped_labels])))
         missing_codes = tuple(dict.fromkeys([*self.missing_codes, *codes]))

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.settings import Category, FileFormat, Table
+from fedbucket.protocol.settings import Category, FileFormat, Numeric, Table
 from fedbucket.tables.detect.file_section import column_heading, toml_value
 from fedbucket.tables.formats.normalising import level_key, name_key
 from fedbucket.tables.rows.level_labels import LevelIndex
@@ -53,6 +53,19 @@ def compare_labels(table: Table, codes: Sequence[ColumnCodes], declared: FileFor
         own_labels = by_key.get(name_key(name)) or by_key.get(name_key(declared.column(name).name or name))
         if isinstance(column, Category) and own_labels:
             yield from _compare_column(name, LevelIndex.of(column), own_labels, declared)
+        elif isinstance(column, Numeric) and own_labels:
+            yield from _compare_scale(name, LevelIndex(list(column.level_labels), column.level_labels), own_labels)
+
+
+def _compare_scale(name: str, agreed: LevelIndex, own_labels: Mapping[str, str]) -> Iterator[Notice]:
+    moved = find_moved_codes(own_labels, agreed)
+    if moved:
+        yield Notice(
+            "data-unfit",
+            f"The numbers of {name!r} have other meanings here than in the study.",
+            _describe_both(own_labels, list(moved), agreed, list(moved.values())),
+            "Recode the column in your file, and publish its dictionary again.",
+        )
 
 
 def _compare_column(

@@ -201,7 +201,7 @@ def _describe_column(entry: Entry, earlier: Table | None) -> dict[str, Any]:
     elif entry.kind == "date":
         column |= {"kind": "date", "format": entry.date_format}
     else:
-        column |= {"kind": "numeric", "unit": entry.unit}
+        column |= {"kind": "numeric", "unit": entry.unit, "level_labels": dict(entry.level_labels)}
         if entry.minimum is not None and entry.maximum is not None and entry.minimum < entry.maximum:
             column["plausible"] = [entry.minimum, entry.maximum]
 

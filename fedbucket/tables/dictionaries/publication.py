@@ -50,6 +50,8 @@ def describe_column(entry: Entry) -> str:
     text: str = _name_type(entry)
     if entry.levels:
         text += f": {', '.join(map(entry.describe_level, entry.levels))}"
+    elif entry.level_labels:
+        text += f", with {', '.join(map(entry.describe_level, entry.level_labels))}"
     if entry.unit:
         text += f", in {entry.unit!r}"
     if entry.missing_codes:

@@ -53,4 +53,4 @@ def _are_apart(entry: Entry, anchors: list[int]) -> bool:
 def _as_number(entry: Entry, anchors: list[int], limits: Limits) -> Entry:
     entry = entry.without_levels([level for level in entry.levels if level not in map(str, anchors)])
     minimum, maximum = limits
-    return replace(entry, kind="number", levels=(), level_labels={}, is_ordered=False, minimum=minimum, maximum=maximum)
+    return replace(entry, kind="number", levels=(), is_ordered=False, minimum=minimum, maximum=maximum)

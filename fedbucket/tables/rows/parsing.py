@@ -26,7 +26,7 @@ from fedbucket.tables.formats.raw import RawColumn, Skipped, thousands_mark
 from fedbucket.tables.formats.reading import Block, read_text_blocks, read_text_blocks_to_score
 from fedbucket.tables.formats.sources import RawBlock, declaration_of, read_raw, require_made_up_rows
 from fedbucket.tables.rows.labelled_numbers import keeps_number, states_amount
-from fedbucket.tables.rows.level_labels import LevelReader
+from fedbucket.tables.rows.level_labels import LevelIndex, LevelReader
 
 _cached_day = lru_cache(2**16)(parse_day)
 
@@ -164,6 +164,7 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
             if declared.labelled_numbers:
                 _keep_labelled_numbers(numbers, _find_limits(column, column_format), written_codes)
             _convert_unit(numbers, column, column_format.factor, column_format.offset)
+            _read_agreed_labels(numbers, column, missing_codes)
             parsed[name] = numbers
         else:
             parsed[name] = parse_identifiers(cells, missing_codes)
@@ -201,6 +202,28 @@ def _keep_labelled_numbers(
     is_kept = ~np.isnan(kept[indices])
     numbers.missing = (numbers.missing & ~is_kept) | is_declared_missing[indices]
     numbers.values = np.where(numbers.missing, np.nan, np.where(is_kept, kept[indices], numbers.values))
+
+
+def _read_agreed_labels(numbers: ParsedCells, column: Numeric, missing_keys: Set[str]) -> None:
+    """Give each cell that is no number, but one of the study's labels, that label's number, in place."""
+    if not column.level_labels:
+        return
+    index = LevelIndex(list(column.level_labels), column.level_labels)
+    texts, indices = numbers.raw.distinct()
+    agreed = np.full(len(texts), np.nan)
+    for position, (text, own_code) in enumerate(zip(texts, _list_codes(numbers.raw, len(texts)), strict=True)):
+        level = index.find_label(text) if math.isnan(parse_number(text)) else None
+        if level is None or level_key(text) in missing_keys or level_key(own_code or text) in missing_keys:
+            continue
+        if own_code is None or index.find_code(own_code) == level:  # a reversed scale cannot be read by its ends
+            agreed[position] = parse_number(index.levels[level])
+    is_label = ~np.isnan(agreed[indices])
+    numbers.values = np.where(is_label, agreed[indices], numbers.values)
+    numbers.missing = numbers.missing & ~is_label
+
+
+def _list_codes(raw: RawColumn, distinct_texts: int) -> list[str | None]:
+    return raw.list_label_codes() or [None] * distinct_texts
 
 
 def _convert_unit(numbers: ParsedCells, column: Numeric, factor: float, offset: float) -> None:
@@ -276,7 +299,7 @@ def _parse_levels(raw: RawColumn, reader: LevelReader) -> ParsedCells:
     level_indices = []
     keys = []
     is_empty = []
-    for written, code in zip(texts, raw.list_label_codes() or [None] * len(texts), strict=True):
+    for written, code in zip(texts, _list_codes(raw, len(texts)), strict=True):
         index, text = reader.read(written, code)
         if index is None:
             level_indices.append(len(levels))  # the index of every text that matches no level

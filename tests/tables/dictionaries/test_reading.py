@@ -81,6 +81,9 @@ class TestCodebook:
         [
             ("0-100; 999 = unknown", "", "number", ("999",)),
             ("0 = no pain; 10 = worst pain", "0-10", "number", ()),
+            ("0 = none; 999 = Vägran", "0-110", "number", ("999",)),
+            ("998 = vet inte; 999 = Vägran", "", "number", ("998", "999")),
+            ("-50 = cold; 99 = 99 or more", "-50 to 99", "number", ()),
             ("1 = mild; 2 = severe", "", "category", ()),
             ("0, 1", "", "category", ()),
         ],

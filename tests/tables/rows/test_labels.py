@@ -7,9 +7,11 @@ import pytest
 
 from fedbucket.client.started_reading import keep_started_reading
 from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.settings import Category, ClientSettings, FileFormat, Numeric
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.checks.verdict import judge_table
+from fedbucket.tables.dictionaries.label_conflicts import compare_labels
 from fedbucket.tables.formats.raw import RawColumn
 from fedbucket.tables.formats.sources import RawBlock, Source
 from fedbucket.tables.formats.value_labels import LabelledCells
@@ -95,6 +97,22 @@ def test_declarations_and_encoded_numbers_come_first():
     assert read_number(0, "none", missing=("0",)) is None
     assert read_number(0, "none", labelled_numbers=False) is None
     assert read_number(1, "250", (0, 500)) == 250
+
+
+def test_a_number_may_be_written_as_the_studys_label():
+    column = Numeric(kind="numeric", level_labels={"0": "none", "10": "worst", "3": "7"})
+    assert parse(column, RawColumn(["None", "worst", "7"])) == [0, 10, 7]
+    assert parse(column, LabelledCells([10.0], {10: "worst"})) == [10]
+    assert np.isnan(parse(column, LabelledCells([1.0], {1: "worst"}))).all()
+    assert np.isnan(parse(column, RawColumn(["none"]), missing=("none",))).all()
+
+
+def test_a_reversed_scale_is_noticed(tmp_path):
+    table = make_table(x={"kind": "numeric", "plausible": [1, 5], "level_labels": {"1": "left", "5": "right"}})
+    file = write_spss(tmp_path / "rows.sav", {"x": [1, 2, 3, 4, 5] * 8}, {"x": {1: "right", 5: "left"}})
+    assert "reversed" in assess(file, table).doubts[0]
+    (notice,) = compare_labels(table, [ColumnCodes(name="X", level_labels={"1": "right"})], FileFormat())
+    assert notice.code == "data-unfit"
 
 
 def test_codes_and_labels_name_the_same_levels():

@@ -153,10 +153,14 @@ class TermTable:
         """Return the labels of the codes in each coefficient's name, for those that have any."""
         labels = {}
         for term, coefficient in self.coefficients.items():
-            coded = [factor for factor in term if getattr(self.design.inputs.get(factor.column), "level_labels", None)]
+            coded = [factor for factor in term if self._has_labels(factor.column)]
             if coded:
                 labels[coefficient.term] = ", ".join(map(self.level, coded))
         return labels
+
+    def _has_labels(self, name: str) -> bool:
+        column = self.design.inputs.get(name)
+        return isinstance(column, Category) and bool(column.level_labels)
 
     def tabulate(self, caption: str, notes: tuple[str, ...], main: str | None) -> Table:
         """Return the table with its forest plot. The input `main` comes first, or else the largest effect."""

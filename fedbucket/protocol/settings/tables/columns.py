@@ -26,6 +26,7 @@ def _check_date_format(date_format: str) -> str:
 
 
 MissingCodes = Annotated[tuple[Text, ...], Field(exclude_if=lambda codes: not codes)]
+LevelLabels = Annotated[dict[Text, Label], Field(exclude_if=lambda labels: not labels)]
 
 
 class Numeric(Document):
@@ -41,7 +42,7 @@ class Numeric(Document):
     unit: Text | None = Field(None, exclude_if=absent_unless_used)
     """The agreed unit, which results show, and which `check` prints beside a site's quartiles."""
     plausible: tuple[Number, Number] | None = Field(None, exclude_if=absent_unless_used)
-    """Where most values are expected. `check` fails if most lie outside. It does not affect the model."""
+    """Where most values are expected. `check` fails if most lie outside. It also admits labelled numbers."""
     centre: Number | None = Field(None, exclude_if=absent_unless_used)
     """A typical value. If `centre` and `scale` are set, a private regression spends no budget on estimating them."""
     scale: Magnitude | None = Field(None, exclude_if=absent_unless_used)
@@ -50,6 +51,8 @@ class Numeric(Document):
     """The unit for a column stored as a duration in the file. None keeps Parquet's own unit, such as microseconds."""
     missing_codes: MissingCodes = ()
     """Values that stand for a missing one at every site, such as "-99"."""
+    level_labels: LevelLabels = Field({})
+    """The labels of some values, such as { 0 = "none" }. A file may have them in place of those numbers."""
 
 
 class Category(Document):
@@ -66,7 +69,7 @@ class Category(Document):
     """Whether codes that look like equal numbers stay distinct, such as 250.1 and 250.10, or 1 and 1,000."""
     missing_codes: MissingCodes = ()
     """Values that count as an empty cell at every site, such as "9"."""
-    level_labels: dict[Text, Label] = Field({}, exclude_if=lambda labels: not labels)
+    level_labels: LevelLabels = Field({})
     """What the levels mean, such as { 2 = "female" }. Results show the labels, and a file may have them for codes."""
 
     def describe_level(self, level: str) -> str:

@@ -109,7 +109,7 @@ def _version_conflicts(table: Table) -> Iterator[str]:
     for name, column in table.columns.items():
         if isinstance(column, Category) and column.exact_codes and table.version == 1:
             yield f"table.columns.{name}.exact_codes: needs table.version = 2"
-        if isinstance(column, Category) and column.level_labels and table.version == 1:
+        if getattr(column, "level_labels", None) and table.version == 1:
             yield f"table.columns.{name}.level_labels: needs table.version = 2"
         if column.missing_codes and table.version == 1:
             yield f"table.columns.{name}.missing_codes: needs table.version = 2"
