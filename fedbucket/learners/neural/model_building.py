@@ -43,7 +43,7 @@ def build_trial_model(task: Task, settings: FederationSettings, device: str) -> 
 
 
 def build_global_model(
-    task: Task, model: bytes, verdicts: dict[Hashable, bool] | None = None, checks_base: bool = True
+    task: Task, model: bytes, verdicts: dict[Hashable, int] | None = None, checks_base: bool = True
 ) -> tuple[Module, OwnModel | None]:
     """Return the task's module with the weights of a global model, and an `OwnModel` with the initial weights.
 
@@ -77,7 +77,7 @@ class GlobalModels:
     """Builds each round's module, and caches which gradient path suits each shape of example."""
 
     def __init__(self) -> None:
-        self._verdicts: defaultdict[Hashable, dict[Hashable, bool]] = defaultdict(dict)
+        self._verdicts: defaultdict[Hashable, dict[Hashable, int]] = defaultdict(dict)
 
     def build(
         self, task: Task, settings: FederationSettings, model: bytes, checks_base: bool = True

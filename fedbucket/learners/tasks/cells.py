@@ -156,7 +156,9 @@ def _read_cell(cell: Any) -> float | None:
         return math.nan
     if isinstance(cell, str):
         return _read_text(cell)
-    if isinstance(cell, np.datetime64 | np.timedelta64 | np.complexfloating | np.ndarray):  # `float` accepts some
+    if isinstance(cell, complex | np.complexfloating):  # one such cell makes pandas store all others as complex
+        return float(cell.real) if cell.imag == 0 else None
+    if isinstance(cell, np.datetime64 | np.timedelta64 | np.ndarray):  # `float` accepts some
         return None
     try:
         return float(cell)

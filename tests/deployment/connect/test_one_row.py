@@ -12,6 +12,7 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import nn
+from torch.utils.data import ConcatDataset, TensorDataset
 
 from tests.support.checkout import ROOT
 from tests.support.federations.one_site import PrivateSite
@@ -141,6 +142,47 @@ def test_one_row_changes_only_its_own_example(sites, folder, clean, row, positio
         except (pd.errors.ParserError, pl.exceptions.ComputeError, OverflowError):
             continue
         assert np.linalg.norm(list_updates(sites, frame) - clean[read], axis=1).max() <= TOLERANCE
+
+
+@settings(max_examples=10)
+@given(cell=st.complex_numbers(), name=st.sampled_from([*NUMBERS, "ward", "label"]), position=POSITIONS)
+@example(cell=(-1) ** 0.425, name="weight", position=3)
+@example(cell=1j, name="label", position=0)
+def test_one_complex_number_changes_only_its_own_example(sites, folder, clean, cell, name, position):
+    frame = pd.read_csv(write(folder, [*ROWS[:position], ROWS[0], *ROWS[position:]]))
+    cells = frame[name].astype(float).tolist()
+    cells[position] = cell
+    frame[name] = cells
+    assert frame[name].dtype.kind == "c"
+    assert np.linalg.norm(list_updates(sites, frame) - clean[pd.read_csv], axis=1).max() <= TOLERANCE
+
+
+class Pixels(nn.Linear):
+    def forward(self, pixels):
+        return super().forward(pixels.float() if pixels.is_floating_point() else pixels / 255)
+
+
+IMAGES = torch.randint(256, (len(ROWS), 1, 4), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+PARTS = [TensorDataset(image, torch.tensor([number % 3])) for number, image in enumerate(IMAGES)]
+DTYPES = st.sampled_from([torch.uint8, torch.int64, torch.bool, torch.float16, torch.float32, torch.float64])
+
+
+@pytest.fixture(scope="module")
+def pixel_site(tmp_path_factory):
+    torch.manual_seed(0)
+    return PrivateSite(tmp_path_factory.mktemp("pixels"), Pixels(4, 3), 41)
+
+
+@settings(max_examples=15)
+@given(dtypes=st.lists(DTYPES, min_size=1, max_size=3), width=st.sampled_from([4, 5]), position=POSITIONS)
+@example(dtypes=[torch.float32, torch.int64], width=4, position=40)
+@example(dtypes=[torch.uint8, torch.float32], width=4, position=0)
+@example(dtypes=[torch.uint8, torch.int64], width=5, position=0)
+@example(dtypes=[torch.uint8, torch.int64, torch.int64], width=4, position=7)
+def test_one_part_changes_only_its_own_example(pixel_site, dtypes, width, position):
+    odd_part = TensorDataset(torch.ones(1, width).to(dtypes[0]), *(torch.ones(1).to(dtype) for dtype in dtypes[1:]))
+    with_part = pixel_site.update(ConcatDataset([*PARTS[:position], odd_part, *PARTS[position:]]))
+    assert np.linalg.norm(with_part - pixel_site.update(ConcatDataset(PARTS))) <= TOLERANCE
 
 
 def test_only_the_recipe_handles_an_overlong_first_line(sites, folder, clean):

@@ -17,7 +17,7 @@ import re
 from collections.abc import Hashable, Iterator, Sized
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 import torch
@@ -38,6 +38,7 @@ from fedbucket.learners.neural.checks.state_checks import (
 )
 from fedbucket.learners.neural.checks.synthetic_checks import (
     COMPARES_ROWS,
+    TRIAL_ROWS,
     check_batches_of_one,
     check_synthetic_rows,
     check_training_step,
@@ -48,7 +49,7 @@ from fedbucket.learners.neural.data.collation import (
     is_single_row,
     load_batches,
 )
-from fedbucket.learners.neural.data.layouts import list_layouts, rank_layouts
+from fedbucket.learners.neural.data.layouts import MAX_REFUSED_LAYOUTS, list_layouts, rank_layouts
 from fedbucket.learners.neural.data.object_graph import has_only_tensors
 from fedbucket.learners.neural.data.structures import describe_layout, list_tensors, ungroup_rows
 from fedbucket.learners.neural.frozen_weights import list_frozen, watch_frozen
@@ -77,7 +78,6 @@ _REORDERED_ROWS = 4  # how many of the sampled rows are also tried in reverse or
 # with its own collate().
 _MAX_SHAPES = 4
 _MAX_COLLATED_SHAPES = 24
-_MAX_REFUSED_LAYOUTS = 8  # if a model is refused for so many layouts that it accepts, the fault is its own
 _NO_GRADIENT = 1e-6  # a sum of gradients, each clipped to 1, counts as 0 below this L2 norm
 _CLEAR_GRADIENT = 1000 * _NO_GRADIENT  # above this L2 norm, a batch's gradient is not just rounding error
 # Matches torch's errors for a wrong dtype or shape.
@@ -107,7 +107,7 @@ def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
                 refusals.append(error)
             else:
                 shape_errors.append(error)
-        if len(refusals) == _MAX_REFUSED_LAYOUTS:
+        if len(refusals) == MAX_REFUSED_LAYOUTS:
             break
     raise [*refusals, *shape_errors][0]
 
@@ -233,15 +233,28 @@ def _list_trials(task: Task, dataset: Dataset[Any], settings: FederationSettings
     if not settings.protects_examples or device == _DEVICE_WITHOUT_EXAMPLE_DP:  # any odd example then stops training
         _, first_row = next(list_layouts(task, dataset, device))
         return iter([make_trial(first_row)])
-    return map(make_trial, rank_layouts(task, dataset, device, lambda row: _is_accepted(make_trial(row))))
+
+    def accepts(row: Row) -> bool:
+        return _is_accepted(make_trial(row))
+
+    def fits(row: Row) -> bool:
+        return _try_layout(make_trial(row)) != "too large"
+
+    return map(make_trial, rank_layouts(task, dataset, device, accepts, fits))
+
+
+def _is_accepted(trial: _Trial) -> bool:
+    return _try_layout(trial) == "accepted"
 
 
 @lru_cache(maxsize=4)
-def _is_accepted(trial: _Trial) -> bool:
+def _try_layout(trial: _Trial) -> Literal["accepted", "rejected", "too large"]:
     module, own_model = build_trial_model(trial.task, trial.settings, trial.device)
     with trial.task.blamed("training"):
         chooser = PathChooser(GeneralPath(module, trial.task.loss, own_model.load_base), own_model)
-        return chooser.accepts(trial.synthetic_row)
+        if not chooser.fits(trial.synthetic_row):
+            return "too large"
+        return "accepted" if chooser.accepts(trial.synthetic_row) else "rejected"
 
 
 @lru_cache(maxsize=4)
@@ -279,6 +292,8 @@ def _check_on_synthetic_row(trial: _Trial) -> tuple[str, ...]:
     can_stack = False
     if has_only_tensors((inputs, targets)):
         can_stack = all(tensor.ndim > 0 for tensor in list_tensors(row))
+    if is_per_example and can_stack:
+        can_stack = PathChooser(general, own_model).fits(trial.synthetic_row, TRIAL_ROWS)
     splits_loss = is_per_example or trial.settings.train.exact_updates == "one-step"
     needs_trial_batch = splits_loss or bool(list_frozen(module))
     if needs_trial_batch and can_stack:

@@ -52,7 +52,7 @@ class StateProbe:
             raise UnsupportedModel(f"{task.path}: {_KEEPS_STATE}")
         chooser = PathChooser(GeneralPath(module, task.loss, own_model.load_base), own_model)
         with keep_generators():
-            like = next(rank_layouts(task, dataset, self._device, chooser.accepts))
+            like = next(rank_layouts(task, dataset, self._device, chooser.accepts, chooser.fits))
         rows = list(vary_synthetic_rows(like))
         before = _sketch_at_initial_weights(task, module, own_model, rows)
         yield

@@ -21,7 +21,7 @@ from fedbucket.learners.neural.per_example.micro_batch import is_large_output
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
-_ROWS = 8  # the size of a synthetic batch
+TRIAL_ROWS = 8  # the size of a synthetic batch
 _MAX_CLASSES = 64  # the most classes whose weights are compared
 _FEW_ROWS = 2  # for a model with large outputs, such as a language model
 _NEGLIGIBLE_SHARE = 1e-4  # below this share of a batch's gradient, a row's gradient is rounding error
@@ -122,11 +122,11 @@ def _compares_rows(
 
 
 def _draw(like: Tensor, generator: torch.Generator, binary: bool) -> Tensor:
-    """Draw `_ROWS` random rows with the shape and dtype of `like`.
+    """Draw `TRIAL_ROWS` random rows with the shape and dtype of `like`.
 
     The values are 0 or 1, which suit nearly every index and label. Unless `binary` is set, floats are uniform instead.
     """
-    values = torch.rand((_ROWS, *like.shape[1:]), generator=generator)
+    values = torch.rand((TRIAL_ROWS, *like.shape[1:]), generator=generator)
     if binary or not like.is_floating_point():
         values = values < _SHARE_OF_ONES
     return values.to(like)
@@ -137,7 +137,7 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
 
     The gradient with respect to each output is checked first, and then the gradient with respect to the weights.
     """
-    rows = _FEW_ROWS if count_rows(inputs) == _FEW_ROWS else _ROWS
+    rows = _FEW_ROWS if count_rows(inputs) == _FEW_ROWS else TRIAL_ROWS
     try:
         if rows == _FEW_ROWS:
             targets = select_rows(targets, torch.arange(rows))

@@ -34,7 +34,7 @@ def _index_batches(
 
 
 def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
-    """Return the tensors of a data set, each of shape (n, …); None unless its rows are in memory and of one shape."""
+    """Return the tensors of a data set, each of shape (n, …); None unless its rows are in memory and of one layout."""
     if type(dataset) is Subset:
         tensors = in_memory(dataset.dataset)
         if tensors is None:
@@ -44,28 +44,26 @@ def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
             return tuple(tensor[indices.start : indices.stop] for tensor in tensors)
         return tuple(tensor[list(indices)] for tensor in tensors)
     if type(dataset) is ConcatDataset:
-        parts = [in_memory(part) for part in dataset.datasets]
-        loaded_parts = [part for part in parts if part is not None]
-        if len(loaded_parts) < len(parts):
-            return None
-        columns = list(zip(*loaded_parts, strict=True))  # such as all parts' inputs, and all parts' targets
-        if not all(map(_can_concatenate, columns)):
-            return None
-        return tuple(map(torch.cat, columns))
+        return _concatenate([in_memory(part) for part in dataset.datasets])
     if not holds_only_tensors(dataset):
         return None
     return cast(TensorDataset, dataset).tensors
 
 
 def holds_only_tensors(dataset: Dataset[Any]) -> bool:
-    """Return whether all rows come from a `TensorDataset`. Only types decide this, and never the rows' shapes."""
+    """Return whether all rows come from one `TensorDataset`. Only types decide this, and never the rows' shapes."""
     if type(dataset) is Subset:
         return holds_only_tensors(dataset.dataset)
-    if type(dataset) is ConcatDataset:
-        return all(map(holds_only_tensors, dataset.datasets))
     return type(dataset).__getitem__ is TensorDataset.__getitem__  # a subclass may augment its rows
 
 
-def _can_concatenate(tensors: Sequence[Tensor]) -> bool:
-    row_shapes = {tensor.shape[1:] for tensor in tensors if tensor.shape != (0,)}  # `torch.cat` skips an empty vector
-    return len(row_shapes) <= 1
+def _concatenate(parts: Sequence[tuple[Tensor, ...] | None]) -> tuple[Tensor, ...] | None:
+    """Join the tensors of several data sets; None if that is impossible, or would convert one of them."""
+    loaded_parts = [part for part in parts if part is not None]
+    if len(loaded_parts) < len(parts):
+        return None
+    filled_parts = [part for part in loaded_parts if len(part[0])] or loaded_parts[:1]
+    layouts = {tuple((rows.shape[1:], rows.dtype, rows.layout, rows.device) for rows in part) for part in filled_parts}
+    if len(layouts) > 1:
+        return None
+    return tuple(map(torch.cat, zip(*filled_parts, strict=True)))

@@ -26,7 +26,6 @@ from fedbucket.learners.neural.data.structures import (
     to_device,
 )
 from fedbucket.learners.neural.task import Task
-from fedbucket.protocol.errors import TaskError
 
 
 class Batch(NamedTuple):
@@ -47,18 +46,10 @@ def tensors_of_task(task: Task, dataset: Dataset[Any]) -> tuple[Tensor, ...] | N
 def stacks_private_rows(task: Task, dataset: Dataset[Any]) -> bool:
     """Return whether example-level privacy stacks all rows at once, instead of loading each on demand.
 
-    Raises:
-        TaskError: tensors in memory differ in shape. There is no fallback to loading on demand, because one row of an
-            odd shape would then change how the gradients of all other rows are computed and rounded.
+    Only types decide this. The parts of a ConcatDataset are never stacked: one part of another shape or dtype would
+    then change how the gradients of all other rows are computed.
     """
-    if task.has_own_collate or not holds_only_tensors(dataset):
-        return False
-    if in_memory(dataset) is None:  # the tensors cannot be concatenated
-        raise TaskError(
-            f"{task.path}: under example-level privacy, expected rows of one shape in all parts of a ConcatDataset: "
-            "pad them to a fixed shape, or let data() return a Dataset class of your own"
-        )
-    return True
+    return not task.has_own_collate and holds_only_tensors(dataset)
 
 
 def load_batches(task: Task, dataset: Dataset[Any], **options: Any) -> Iterable[list[Batch]]:

@@ -12,13 +12,15 @@ from torch.utils.data import Dataset
 from fedbucket.learners.neural.data.collation import load_row, tensors_of_task
 from fedbucket.learners.neural.data.structures import describe_layout, to_device
 from fedbucket.learners.neural.per_example.general_path import Row
+from fedbucket.learners.neural.per_example.path_choice import NO_EXAMPLE_FITS
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row
 from fedbucket.learners.neural.task import Task, take_first
-from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
 # A model that needs valid values, such as boxes, rejects every synthetic row. So only this many examples are searched
 # for a layout that it accepts, before the others are used.
 _SEARCHED_EXAMPLES = 16
+MAX_REFUSED_LAYOUTS = 8  # if a model is refused for so many layouts that it accepts, the fault is its own
 
 
 def list_layouts(task: Task, dataset: Dataset[Any], device: str = "cpu") -> Iterator[tuple[int, Row]]:
@@ -48,8 +50,24 @@ def list_layouts(task: Task, dataset: Dataset[Any], device: str = "cpu") -> Iter
         raise first_error
 
 
-def rank_layouts(task: Task, dataset: Dataset[Any], device: str, accepts: Callable[[Row], bool]) -> Iterator[Row]:
-    """Yield a synthetic row of each layout, starting with those that the model `accepts`; raises as `list_layouts`."""
+def rank_layouts(
+    task: Task, dataset: Dataset[Any], device: str, accepts: Callable[[Row], bool], fits: Callable[[Row], bool]
+) -> Iterator[Row]:
+    """Yield a synthetic row of each layout that `fits` into memory, starting with those that the model `accepts`.
+
+    Raises:
+        TaskError: no example can be loaded, or none fits.
+    """
+    rows = _rank_layouts(task, dataset, device, lambda row: fits(row) and accepts(row))
+    fitting_rows = filter(fits, rows)
+    first_row = next(fitting_rows, None)
+    if first_row is None:
+        raise UnsupportedModel(f"{task.path}: {NO_EXAMPLE_FITS}")
+    yield first_row
+    yield from fitting_rows
+
+
+def _rank_layouts(task: Task, dataset: Dataset[Any], device: str, accepts: Callable[[Row], bool]) -> Iterator[Row]:
     leading = take_first(dataset, _SEARCHED_EXAMPLES)
     rejected = []
     seen = set()

@@ -49,7 +49,12 @@ from fedbucket.learners.neural.per_example.layer_hooks import (
     per_example_mode,
 )
 from fedbucket.learners.neural.per_example.layer_inputs import InputObserver
-from fedbucket.learners.neural.per_example.micro_batch import guard_memory, usual_micro_batch
+from fedbucket.learners.neural.per_example.micro_batch import (
+    count_gradient_bytes,
+    guard_memory,
+    total_memory,
+    usual_micro_batch,
+)
 from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
 from fedbucket.learners.neural.per_example.non_raising import INVALID_VALUES
 from fedbucket.learners.neural.per_example.slots import (
@@ -273,6 +278,10 @@ class ClippedGradients:
         if self._layers is None:
             self._layers = self._find_tapped_layers(self._record_state(), inputs, targets)
         return self._micro_batch or usual_micro_batch(self._model, self._layers, inputs.shape[1:].numel())
+
+    def has_room_for(self, slots: int) -> bool:
+        """Return whether the gradients of `slots` examples fit into memory, for the shapes of the last pass."""
+        return count_gradient_bytes(slots, self._list_trained(), self._layers or {}) <= total_memory()
 
     def measure_norms(self, inputs: Any, targets: Any) -> Tensor:
         """Return each example's gradient norm before clipping: shape (n,), float64. It is exact, and not private."""

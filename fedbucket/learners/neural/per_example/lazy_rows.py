@@ -20,7 +20,7 @@ A row that `path_choice` does not vectorise is left out of all passes, and `gene
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -33,7 +33,7 @@ from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.bounded_step import TALLY
 from fedbucket.client.privacy.secret_slots import LANES
-from fedbucket.learners.neural.data.structures import describe_layout, join_rows, list_leaves, list_tensors
+from fedbucket.learners.neural.data.structures import describe_layout, join_rows, list_tensors
 from fedbucket.learners.neural.per_example.clipped_sum import (
     SLOTS,
     ClippedGradients,
@@ -41,10 +41,16 @@ from fedbucket.learners.neural.per_example.clipped_sum import (
     rounding_margin,
     warn_of_zeroed_examples,
 )
-from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, draw_key
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, Unloadable, allocate_sums, draw_key
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.layer_inputs import InputObserver, make_observer
-from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
+from fedbucket.learners.neural.per_example.path_choice import (
+    NO_EXAMPLE_FITS,
+    OwnModel,
+    PathChooser,
+    copy_trained,
+    has_no_inputs,
+)
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots, fill_slots, micro_batches
 from fedbucket.learners.neural.per_example.supported_layers import require_no_batch_statistics
 from fedbucket.learners.neural.snapshots import resume, snapshot
@@ -115,6 +121,14 @@ class LazyRows:
 
         return replace(self, count=len(rows), load=load_selected)
 
+    def without_large_rows(self, chooser: PathChooser, *, with_gradient: bool = True) -> "LazyRows":
+        """Return the rows, of which those that do not fit into memory alone fail when they are computed."""
+
+        def load_if_it_fits(index: int) -> Row:
+            return chooser.drop_if_too_large(self.load(index), with_gradient=with_gradient)
+
+        return replace(self, load=load_if_it_fits)
+
     @renamed_arguments(done="slots_done")
     def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], slots_done: int = 0) -> Iterator[Work]:
         """Load the rows of the slots after `slots_done`, group them into passes, and yield them in portions."""
@@ -126,7 +140,7 @@ class LazyRows:
             row_numbers = slots[block]
             for position in np.flatnonzero(row_numbers != PADDING_SLOT).tolist():
                 row = self.load(int(row_numbers[position]))
-                if _has_no_inputs(row):
+                if has_no_inputs(row):
                     continue  # treated as an empty slot
                 if is_vectorised(row):
                     matching_passes = waiting[describe_layout(row), len(row_numbers)]
@@ -154,11 +168,6 @@ def split_stacked(inputs: Any, targets: Any) -> LazyRows:
         return inputs[index, np.newaxis], targets[index, np.newaxis]  # a batch of one row
 
     return LazyRows(len(inputs), load_row, _GENERAL_BLOCK)
-
-
-def _has_no_inputs(row: Row) -> bool:
-    inputs, _ = row
-    return all(isinstance(leaf, torch.Tensor) and leaf.numel() == 0 for leaf in list_leaves(inputs))
 
 
 def _assign_to_pass(passes: list[dict[int, Any]], position: int, row: Row) -> None:
@@ -255,6 +264,7 @@ class LazyClippedGradients:
 
         general = GeneralPath(self._model, self._loss, self._own_model.load_base, self.observer)
         is_vectorised = choose_paths(general, self._own_model, rows)
+        rows = rows.without_large_rows(PathChooser(general, self._own_model))
         self.singles = 0
         self.error = None
         for work in rows.plan_work(slots, is_vectorised, progress["slots"]):
@@ -289,7 +299,7 @@ def choose_paths(general: GeneralPath, own_model: OwnModel, rows: LazyRows) -> C
     # Vectorised kernels process `LANES` rows at once, so the rows of a smaller block all take the general path.
     if rows.block < LANES:
         return lambda _: False
-    return PathChooser(general, own_model, rows.is_common).is_vectorised
+    return PathChooser(general, own_model, rows.is_common, rows.block).is_vectorised
 
 
 @dataclass(frozen=True)
@@ -372,11 +382,13 @@ def bind_rows(
     own_model = own_model or copy_trained(model)
     observer = make_observer(model, query)
     lazy = LazyClippedGradients(model, loss, clip_norm, own_model, observer)
-    if isinstance(inputs, LazyRows):
-        return RowSums(model, inputs, lazy, with_tally=with_tally)
     chooser = PathChooser(GeneralPath(model, loss, own_model.load_base), own_model)
+    if isinstance(inputs, LazyRows):
+        _require_fitting_row(chooser, map(inputs.load, range(len(inputs))))
+        return RowSums(model, inputs, lazy, with_tally=with_tally)
     rows = split_stacked(inputs, targets)
     zero_row = fill_slots((inputs, targets), np.array([PADDING_SLOT]))  # an empty slot is filled with zeros
+    _require_fitting_row(chooser, [zero_row])
     if chooser.is_vectorised(zero_row):
         gradients = ClippedGradients(
             model, loss, clip_norm, micro_batch, load_base=own_model.load_base, observer=observer
@@ -386,3 +398,16 @@ def bind_rows(
     if error is not None:
         raise error
     return RowSums(model, rows, lazy, with_tally=with_tally)
+
+
+def _require_fitting_row(chooser: PathChooser, rows: Iterable[Row]) -> None:
+    """Raise UnsupportedModel if there are rows to compute, and none of them fits into memory."""
+    has_large_row = False
+    for row in rows:
+        if isinstance(row[0], Unloadable) or has_no_inputs(row):
+            continue
+        if chooser.fits(row):
+            return
+        has_large_row = True
+    if has_large_row:
+        raise UnsupportedModel(NO_EXAMPLE_FITS)

@@ -32,6 +32,11 @@ _MODEST_ACTIVATIONS = 2**18  # elements per example, including attention scores
 _MODEST_WEIGHTS = 2**21  # trained weights
 
 
+def total_memory() -> int:
+    """Return the bytes of this machine's memory, or its container's limit."""
+    return _memory_bytes()
+
+
 def is_large_output(output: object) -> bool:
     """Return whether one example's output is too large for a batch of such examples."""
     return sum(tensor.numel() for tensor in list_tensors(output)) > _MAX_OUTPUT
@@ -71,6 +76,16 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
     return size
 
 
+def count_gradient_bytes(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[str, Layer]) -> int:
+    """Return the main memory that the gradients of `slots` examples take. The arguments are as in `guard_memory`."""
+    needed_bytes = 0
+    for name, parameter in parameters.items():
+        if parameter.is_cpu:  # a GPU raises an error itself
+            shape = layers[name].shape if name in layers else parameter.shape
+            needed_bytes += slots * shape.numel() * parameter.itemsize
+    return needed_bytes
+
+
 @contextmanager
 def guard_memory(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[str, Layer]) -> Iterator[None]:
     """Raise UnsupportedModel if the gradients of `slots` examples exceed the machine's memory, or allocation fails.
@@ -79,11 +94,7 @@ def guard_memory(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[s
         parameters: the trained parameters, by name.
         layers: the tapped layers, by weight. They hold the gradient of their output instead of their weight's.
     """
-    needed_bytes = 0
-    for name, parameter in parameters.items():
-        if parameter.is_cpu:  # a GPU raises an error itself
-            shape = layers[name].shape if name in layers else parameter.shape
-            needed_bytes += slots * shape.numel() * parameter.itemsize
+    needed_bytes = count_gradient_bytes(slots, parameters, layers)
     if needed_bytes > _memory_bytes():
         raise UnsupportedModel(
             f"micro_batch: the gradients of {slots} examples take {needed_bytes / 1e9:.1f} GB, and this machine has "

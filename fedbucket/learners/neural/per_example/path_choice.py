@@ -5,14 +5,17 @@ autograd. The paths round differently, so a row's path must never depend on any 
 
 The choice is therefore made by *trials*: runs of the model on synthetic values of the example's layout, at the task's
 own initial weights and with fixed random numbers. A trial leaves no trace in the model.
+
+An example takes the general path if a block of such examples would not fit into memory. If it does not even fit alone,
+it takes neither path, and counts as 0 (see `example_memory`).
 """
 
 import math
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 
 import numpy as np
 import torch
@@ -29,13 +32,20 @@ from fedbucket.learners.neural.data.structures import (
 from fedbucket.learners.neural.generators import describe_numpy_and_python, keep_generators
 from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
-from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, measure_norm
+from fedbucket.learners.neural.per_example.example_memory import MemoryMeter, count_bytes, count_usable_bytes, is_large
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, Unloadable, allocate_sums, measure_norm
 from fedbucket.learners.neural.per_example.micro_batch import is_large_output
 from fedbucket.learners.neural.per_example.model_state import LoadBase
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, fill_slots
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
 
+NO_EXAMPLE_FITS = (
+    "no example fits into this machine's memory, even alone: crop or shorten the examples, or add memory; nothing was "
+    "charged"
+)
+_TOO_LARGE = "the example does not fit into this machine's memory, even alone: crop or shorten it, or add memory"
 _TRIAL_KEY = b"trial"
+_BLOCK_OVERHEAD = 1.5  # a vectorised pass also holds the gradients of its layers' outputs
 _SHORT_AXIS = 16  # axes up to this length never count as rare, because they have few possible lengths
 _TOLERANCE = 0.05  # the allowed relative difference between the paths' gradients; half precision reaches about 0.01
 _REORDERING_TOLERANCE = 1e-5  # the relative change of a gradient that a different order of summation can cause
@@ -49,12 +59,12 @@ class OwnModel:
     Attributes:
         tensors: the weights and buffers for trials, by name in `state_dict()`. Other tensors keep their present values.
         load_base: reloads the frozen weights if an example overwrites them.
-        verdicts: the cached results of trials, which hold for all rounds of a study.
+        verdicts: the cached results of trials, which hold for all rounds of a study. Some are sizes in bytes.
     """
 
     tensors: Mapping[str, Tensor] = field(default_factory=dict)
     load_base: LoadBase | None = None
-    verdicts: dict[Hashable, bool] = field(default_factory=dict)
+    verdicts: dict[Hashable, int] = field(default_factory=dict)
 
 
 def copy_trained(model: nn.Module) -> OwnModel:
@@ -86,28 +96,51 @@ class PathChooser:
         is_common: tells whether many examples are expected to have an axis of a given length. An example with a rare
             shape would fill a vectorised pass alone, which is ten times slower than the general path. With None, every
             length counts as common.
+        block: the number of slots in a vectorised pass, if rows may differ in shape. With one shape for all rows, a
+            micro-batch that is too large is refused instead.
     """
 
     @renamed_arguments(own="own_model")
     def __init__(
-        self, general: GeneralPath, own_model: OwnModel, is_common: Callable[[int], bool] | None = None
+        self,
+        general: GeneralPath,
+        own_model: OwnModel,
+        is_common: Callable[[int], bool] | None = None,
+        block: int | None = None,
     ) -> None:
         self._general = general
         self._own_model = own_model
         self._is_common = is_common
+        self._block = block
+
+    def fits(self, row: Row, examples: float = 1, *, with_gradient: bool = True) -> bool:
+        """Return whether this many examples with the layout of `row` fit into memory together."""
+        if not _is_dense(row):  # a layout omits the shapes inside an object, so the result cannot be cached
+            is_small = not is_large(count_bytes(row), self._usable_bytes)
+            return is_small or examples * self._measure_bytes(row, with_gradient) <= self._usable_bytes
+        key = ("bytes", self._modes, with_gradient, describe_layout(row))
+        if key not in self._own_model.verdicts:
+            self._own_model.verdicts[key] = self._measure_bytes(row, with_gradient)
+        return examples * self._own_model.verdicts[key] <= self._usable_bytes
+
+    def drop_if_too_large(self, row: Row, *, with_gradient: bool = True) -> Row:
+        """Return the row or, if it does not fit into memory alone, one that fails with that message."""
+        if self.fits(row, with_gradient=with_gradient):
+            return row
+        return Unloadable(_TOO_LARGE), None
 
     def is_vectorised(self, row: Row) -> bool:
         """Return whether an example's gradient takes the vectorised path. Only the row's layout is used."""
         if not _is_dense(row):
             return False
-        key = (self._is_common, describe_layout(row))  # choosers with different `is_common` may share this cache
+        key = (self._is_common, self._block, describe_layout(row))  # different choosers may share this cache
         if key not in self._own_model.verdicts:
-            has_rare_shape = self._is_unpadded_bag(row) or self._has_rare_length(row)
-            if has_rare_shape:
+            examples = _BLOCK_OVERHEAD * self._block if self._block else 1
+            if not self.fits(row, examples) or self._is_unpadded_bag(row) or self._has_rare_length(row):
                 self._own_model.verdicts[key] = False
             else:
-                self._own_model.verdicts[key] = self.passes("vmap", trial=self._paths_agree, like=row)
-        return self._own_model.verdicts[key]
+                self._own_model.verdicts[key] = self.passes(f"vmap {self._block}", trial=self._paths_agree, like=row)
+        return bool(self._own_model.verdicts[key])
 
     def passes(self, name: str, trial: Callable[[Row], bool], like: Row) -> bool:
         """Return whether `trial` succeeds on a synthetic row with the layout of `like`.
@@ -123,14 +156,16 @@ class PathChooser:
                     self._own_model.verdicts[key] = trial(make_synthetic_row(like))
             except (Exception, SystemExit):  # noqa: BLE001 - whatever the task, or torch under vmap, raises
                 self._own_model.verdicts[key] = False
-        return self._own_model.verdicts[key]
+        return bool(self._own_model.verdicts[key])
 
     def accepts(self, like: Row) -> bool:
-        """Return whether some synthetic row with the layout of `like` has a gradient. The result is cached."""
+        """Return whether some synthetic row with the layout of `like` has inputs and a gradient. This is cached."""
+        if has_no_inputs(like):
+            return False
         key = ("accepts", describe_layout(like))
         if key not in self._own_model.verdicts:
             self._own_model.verdicts[key] = self.find_constant_error(like) is None
-        return self._own_model.verdicts[key]
+        return bool(self._own_model.verdicts[key])
 
     def find_constant_error(self, like: Row) -> BaseException | None:
         """Return the task's error if it fails on every synthetic row with the layout of `like`."""
@@ -139,6 +174,25 @@ class PathChooser:
                 if self._has_gradient(row):
                     return None
         return self._general.error  # the exception from the last failed run
+
+    @cached_property
+    def _usable_bytes(self) -> int:
+        return count_usable_bytes(next(self._general.model.parameters()).device)
+
+    @cached_property
+    def _modes(self) -> bytes:
+        """Which layers are in training mode, in which they may keep more tensors."""
+        return bytes(layer.training for layer in self._general.model.modules())
+
+    def _measure_bytes(self, like: Row, with_gradient: bool) -> int:
+        general = self._general
+        loss = general.loss if with_gradient else None
+        with self._at_initial_weights():
+            meter = MemoryMeter(general.model, self._usable_bytes, count_bytes(like))
+            if meter.needed_bytes <= self._usable_bytes:
+                with suppress(Exception):  # an object may refuse to be copied
+                    general.run(partial(meter.run, loss), make_synthetic_row(like), _TRIAL_KEY)
+        return meter.needed_bytes
 
     @contextmanager
     def _at_initial_weights(self) -> Iterator[None]:
@@ -213,6 +267,8 @@ class PathChooser:
             vectorised.measure_norms(*trial_batch)  # shows whether the model runs, and which generators it draws from
         if any(are_large):  # a micro-batch would need too much memory, as for a language model's logits
             return False
+        if self._block and not vectorised.has_room_for(self._block):
+            return False
         if describe_numpy_and_python() != numpy_python_state:  # under vmap, all examples would share these draws
             return False
         used_torch_generator = not torch.equal(torch.get_rng_state(), torch_state)
@@ -263,6 +319,12 @@ def _list_long_axes(inputs: object) -> list[int]:
         unique_lengths = [length for length in shape if shape.count(length) == 1]
         lengths += [length for length in unique_lengths if length > _SHORT_AXIS]
     return lengths
+
+
+def has_no_inputs(row: Row) -> bool:
+    """Return whether all inputs of an example are empty, as for a patient without images."""
+    inputs, _ = row
+    return all(isinstance(leaf, Tensor) and leaf.numel() == 0 for leaf in list_leaves(inputs))
 
 
 def _is_dense(row: Row) -> bool:

@@ -80,6 +80,8 @@ def count_correct(
     chooser = PathChooser(general, own_model)
 
     def is_vectorised(row: Row) -> bool:
+        if not chooser.fits(row, DEFAULT_MICRO_BATCH, with_gradient=False):
+            return False
         # The trial runs on a synthetic row of the same shape, so no real value decides the path.
         return chooser.passes("accuracy", trial=partial(_try_vectorised, task, general), like=row)
 
@@ -90,8 +92,8 @@ def count_correct(
             return _count_in_slots(task, general, inputs, targets, slots)
 
     correct = 0
-    rows = lazy_rows(task, dataset, device, micro_batch=None)
-    _require_class_scores(task, general, dataset, device)
+    rows = lazy_rows(task, dataset, device, micro_batch=None).without_large_rows(chooser, with_gradient=False)
+    _require_class_scores(task, general, chooser, dataset, device)
     for work in rows.plan_work(slots, is_vectorised):
         for batch in work.passes:  # the vectorised batches
             correct += _count_in_slots(task, general, batch.inputs, batch.targets, batch.slots)
@@ -123,7 +125,9 @@ def _is_correct(task: Task, module: Module, inputs: Any, targets: Any) -> bool:
     return bool(_are_correct(task, one_example, group_rows(targets)))
 
 
-def _require_class_scores(task: Task, general: GeneralPath, dataset: Dataset[Any], device: str) -> None:
+def _require_class_scores(
+    task: Task, general: GeneralPath, chooser: PathChooser, dataset: Dataset[Any], device: str
+) -> None:
     """Raise UnsupportedModel if the model's outputs are not class scores for any layout among the examples.
 
     Errors on real rows are suppressed, because a failure would reveal the row. So this uses synthetic rows.
@@ -131,7 +135,7 @@ def _require_class_scores(task: Task, general: GeneralPath, dataset: Dataset[Any
     first_refusal = None
     with keep_generators(), torch.no_grad():
         for _, like in list_layouts(task, dataset, device):
-            row = make_synthetic_row(like, integer=0)
+            row = chooser.drop_if_too_large(make_synthetic_row(like, integer=0), with_gradient=False)
             if general.run(partial(_is_correct, task, general.model), row, b"trial") is not None:
                 return
             if isinstance(general.error, UnsupportedModel):

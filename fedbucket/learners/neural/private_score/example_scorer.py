@@ -21,7 +21,7 @@ from fedbucket.learners.neural.data.structures import call_model, list_tensors
 from fedbucket.learners.neural.metrics.risks import RiskScale, find_risk_scale, find_scores, with_scores
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
 from fedbucket.learners.neural.per_example.non_raising import ValueCheck, guard_values
-from fedbucket.learners.neural.per_example.path_choice import OwnModel
+from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser
 from fedbucket.learners.neural.private_score.class_probe import ClassProbe
 from fedbucket.learners.neural.private_score.own_scores import join_scores, order_scores
 from fedbucket.learners.neural.task import Task
@@ -70,10 +70,12 @@ class ExampleScorer:
         self._edges = edges
         self._scores = join_scores(getattr(task.module, "scores", None)) if names else None
         self._general = GeneralPath(module.eval(), self._scores or task.loss, own_model.load_base)
+        self._chooser = PathChooser(self._general, own_model)
         self._find_scale = cache(self._try_loss)
 
     def describe(self, row: Row, key: bytes) -> Floats:
         """Return an example's vector, or raise its error. `key` seeds its random numbers."""
+        row = self._chooser.drop_if_too_large(row, with_gradient=False)
         result = self._general.run(self._apply, row, key)
         if result is None:
             assert self._general.error is not None, "only an error leaves no result"

@@ -20,7 +20,7 @@ from fedbucket.client.privacy.score_sum import sum_scores
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.checks.row_independence import has_dependent_held_out_rows
 from fedbucket.learners.neural.data.collation import load_row
-from fedbucket.learners.neural.data.layouts import rank_layouts
+from fedbucket.learners.neural.data.layouts import MAX_REFUSED_LAYOUTS, rank_layouts
 from fedbucket.learners.neural.data.structures import to_device
 from fedbucket.learners.neural.generators import keep_generators, seed_generators
 from fedbucket.learners.neural.model_building import GlobalModels, build_trial_model
@@ -114,7 +114,10 @@ class SiteScorer:
         module, own_model = self._models.build(task, settings, assignment.model)
         assert own_model is not None, "a study with scoring rounds protects examples"
         steps = {name: np.zeros(weight.shape) for name, weight in module.named_parameters() if weight.requires_grad}
-        rows = self._make_synthetic_rows(task, training, module.to(self._client.device), own_model)
+        chooser = PathChooser(GeneralPath(module.to(self._client.device), task.loss, own_model.load_base), own_model)
+        with keep_generators():
+            like = next(rank_layouts(task, training, self._client.device, chooser.accepts, chooser.fits))
+        rows = list(vary_synthetic_rows(like))
         scorer = ExampleScorer(task, module, own_model, names, edges)
         with keep_generators(), self._watch_state(task, scorer, rows):
             statistics = self._sum_examples(task, scorer, held_out, assignment)
@@ -156,9 +159,28 @@ class SiteScorer:
         return statistics
 
     def _try_synthetic_rows(self, task: Task, training: Dataset[Any], settings: FederationSettings) -> list[str]:
-        """Return warnings; raise UnsupportedModel if scoring keeps state, or fails on every synthetic row and class."""
+        """Return the warnings of the first layout that can be scored. One suffices: an example that fails scores 0."""
         module, own_model = build_trial_model(task, settings, self._client.device)
-        rows = self._make_synthetic_rows(task, training, module, own_model)
+        chooser = PathChooser(GeneralPath(module, task.loss, own_model.load_base), own_model)
+        refusals: list[UnsupportedModel] = []
+        for like in rank_layouts(task, training, self._client.device, chooser.accepts, chooser.fits):
+            if refusals and not chooser.accepts(like):  # such a layout would pass without being scored
+                continue
+            try:
+                return self._try_layout(task, module, own_model, like, settings)
+            except UnsupportedModel as error:
+                if self._has_found_state:
+                    raise
+                refusals.append(error)
+            if len(refusals) == MAX_REFUSED_LAYOUTS:
+                break
+        raise refusals[0]
+
+    def _try_layout(
+        self, task: Task, module: Module, own_model: OwnModel, like: Row, settings: FederationSettings
+    ) -> list[str]:
+        """Return warnings; raise UnsupportedModel if scoring keeps state, or fails on every synthetic row and class."""
+        rows = list(vary_synthetic_rows(like))
         scorer = ExampleScorer(task, module, own_model, settings.metrics.scores)
         outputs_only = ExampleScorer(task, module, own_model, names=())
         errors = []
@@ -192,14 +214,6 @@ class SiteScorer:
         if self._has_found_state or not all(map(_agree, before + classes_before, after + classes_after)):
             self._has_found_state = True
             raise UnsupportedModel(f"{task.path}: {_KEEPS_STATE}")
-
-    def _make_synthetic_rows(
-        self, task: Task, training: Dataset[Any], module: Module, own_model: OwnModel
-    ) -> list[Row]:
-        chooser = PathChooser(GeneralPath(module, task.loss, own_model.load_base), own_model)
-        with keep_generators():
-            like = next(rank_layouts(task, training, self._client.device, chooser.accepts))
-        return list(vary_synthetic_rows(like))
 
     def _warn_once(self, settings: FederationSettings, topic: str, message: str) -> None:
         if (settings.name, topic) in self._warned:

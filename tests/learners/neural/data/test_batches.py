@@ -10,7 +10,6 @@ from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, R
 from fedbucket.learners.neural.data.batches import batches, in_memory
 from fedbucket.learners.neural.data.collation import load_batches
 from fedbucket.learners.neural.privacy.private_training import private_rows
-from fedbucket.protocol.errors import TaskError
 
 ROWS = TensorDataset(torch.randn(103, 5), torch.arange(103) % 3)
 
@@ -66,11 +65,17 @@ def test_augmented_rows_are_not_sliced_from_memory():
     assert in_memory(Augmented(*ROWS.tensors)) is None
 
 
-def test_mixed_shapes_are_loaded_by_row_except_under_example_privacy():
+def test_mixed_shapes_are_loaded_by_row():
     task = SimpleNamespace(path="task.py", has_own_collate=False, split_example=lambda example, _: example)
     mixed = ConcatDataset([ROWS, TensorDataset(torch.zeros(2, 7), torch.arange(2))])
     (parts,) = load_batches(task, mixed, batch_size=200)  # a single batch, with one part for each shape
     assert [part.inputs.shape for part in parts] == [(103, 5), (2, 7)]
     with_one_wider_row = Subset(mixed, range(len(ROWS) + 1))
-    with pytest.raises(TaskError, match="rows of one shape"):
-        private_rows(task, with_one_wider_row, "cpu", micro_batch=None)
+    assert private_rows(task, with_one_wider_row, "cpu", micro_batch=None)[1] is None  # the rows are not stacked
+
+
+def test_parts_of_different_types_are_not_joined():
+    inputs, targets = ROWS.tensors
+    assert in_memory(ConcatDataset([ROWS, TensorDataset(inputs.double(), targets)])) is None
+    with_empty_part = ConcatDataset([ROWS, TensorDataset(torch.zeros(0).double(), torch.zeros(0))])
+    assert [tensor.dtype for tensor in in_memory(with_empty_part)] == [inputs.dtype, targets.dtype]
