@@ -7,8 +7,9 @@ In this module, a *word* is a 32-bit integer of a generator's seed or state.
 
 import hashlib
 import random
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -41,6 +42,27 @@ def keep_generators() -> Iterator[None]:
         torch.cuda.set_rng_state_all(gpu_states)
 
 
+@contextmanager
+def keep_states(generators: Iterable[Any]) -> Iterator[None]:
+    """Restore the states of these generators when the context ends."""
+    with ExitStack() as stack:
+        for generator in generators:
+            with suppress(NotImplementedError):  # the system's generator has no state
+                stack.callback(_save_state(generator))
+        yield
+
+
+def _save_state(generator: Any) -> Callable[[], object]:
+    """Return a function that puts the generator back into its current state."""
+    if isinstance(generator, np.random.Generator):
+        return partial(setattr, generator.bit_generator, "state", generator.bit_generator.state)
+    if isinstance(generator, np.random.RandomState):
+        return partial(generator.set_state, generator.get_state(legacy=False))
+    if isinstance(generator, random.Random):
+        return partial(generator.setstate, generator.getstate())
+    return partial(generator.set_state, generator.get_state())
+
+
 @renamed_arguments(own="model_generators")
 def seed_generators(key: bytes, model_generators: Sequence[Any] = ()) -> None:
     """Seed every generator from a secret key, each with an independent state.
@@ -51,7 +73,12 @@ def seed_generators(key: bytes, model_generators: Sequence[Any] = ()) -> None:
     _seed_torch(torch.default_generator, key + b"/torch")
     seed_numpy_and_python(key)
     gpu_generators = torch.cuda.default_generators if _uses_gpu() else ()
-    for number, generator in enumerate((*model_generators, *gpu_generators)):
+    seed_each((*model_generators, *gpu_generators), key)
+
+
+def seed_each(generators: Iterable[Any], key: bytes) -> None:
+    """Seed these generators from a key, each with an independent state."""
+    for number, generator in enumerate(generators):
         _seed_generator(generator, key + b"/%d" % number)
 
 
@@ -76,7 +103,12 @@ def _seed_generator(generator: Any, key: bytes) -> None:
         seeded = algorithm(_derive_words(key, _NUMPY_SEED_WORDS))
         generator.bit_generator.state = seeded.state
     elif isinstance(generator, np.random.RandomState):
-        generator.seed(_derive_words(key, _NUMPY_SEED_WORDS))
+        name = generator.get_state(legacy=False)["bit_generator"]
+        if name == "MT19937":
+            generator.seed(_derive_words(key, _NUMPY_SEED_WORDS))
+        else:  # `seed` supports no other algorithm
+            seeded_state = np.random.RandomState(getattr(np.random, name)(_derive_words(key, _NUMPY_SEED_WORDS)))
+            generator.set_state(seeded_state.get_state(legacy=False))
     else:
         generator.seed(key)
 

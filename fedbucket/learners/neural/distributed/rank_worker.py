@@ -27,7 +27,7 @@ from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
-from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows
+from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows, reseed_held_generators
 from fedbucket.learners.neural.task import Task, load_task, take_first
 from fedbucket.learners.neural.training import seed_secretly
 from fedbucket.learners.ranks import Frames
@@ -103,6 +103,7 @@ class RankWorker:
         seed_secretly(self._uniforms)
         with task.blamed("training"):
             inputs, targets = private_rows(task, dataset, client.device, client.micro_batch)
+            reseed_held_generators(module, task.loss, inputs, self._uniforms)
             setup = describe_setup(task, module, client.micro_batch, digest_rows(inputs, targets))
             sums = bind_rows(
                 module,

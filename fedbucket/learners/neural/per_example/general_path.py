@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from fedbucket.client.privacy.bounded_step import INPUTS, TALLY, TALLY_SIZE, tally_norms
 from fedbucket.learners.neural.data.object_graph import replace_tensors
 from fedbucket.learners.neural.data.structures import call_model, ungroup_rows
-from fedbucket.learners.neural.generators import keep_generators, seed_generators
+from fedbucket.learners.neural.generators import keep_generators, keep_states, seed_generators
 from fedbucket.learners.neural.per_example.gradients import Gradient
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.layer_inputs import InputObserver, Recorded
@@ -110,10 +110,11 @@ class GeneralPath:
     def isolate(self, key: bytes | None = None) -> Iterator[None]:
         """Restore the model's state after the block. With a key, all generators are first seeded from it."""
         state = self.state
-        if key is not None:
-            seed_generators(key, state.generators)
-        with state.isolate():
-            yield
+        with keep_states(state.generators):  # the data set may share one, and a trial's key is public
+            if key is not None:
+                seed_generators(key, state.generators)
+            with state.isolate():
+                yield
 
     def restore(self) -> None:
         """Restore the model's state now, before `isolate` ends."""

@@ -21,7 +21,7 @@ A row that `path_choice` does not vectorise is left out of all passes, and `gene
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -102,6 +102,7 @@ class LazyRows:
         block: how many slots are computed at a time. It must not depend on the data.
         shares_passes: whether rows of different blocks share passes.
         is_common: whether many examples are expected to have an axis of a given length (see `PathChooser`).
+        sources: the data set and the task's functions, whose own generators `load` may draw from.
     """
 
     count: int
@@ -109,6 +110,7 @@ class LazyRows:
     block: int
     shares_passes: bool = False
     is_common: Callable[[int], bool] | None = None
+    sources: tuple[Any, ...] = field(default=(), repr=False, compare=False)
 
     def __len__(self) -> int:
         return self.count

@@ -10,6 +10,7 @@ from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.data.collation import load_batches, load_row
 from fedbucket.learners.neural.data.structures import to_device
+from fedbucket.learners.neural.held_generators import list_task_functions
 from fedbucket.learners.neural.per_example.general_path import Unloadable
 from fedbucket.learners.neural.per_example.lazy_rows import LazyRows
 from fedbucket.learners.neural.per_example.path_choice import is_padded_length, is_typical_length
@@ -47,7 +48,8 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
             return Unloadable(str(error)), None
         return to_device((row.inputs, row.targets), device)
 
-    return LazyRows(size, load, block_size, shares_passes=shares_passes, is_common=is_common_length)
+    sources = (dataset, *list_task_functions(task.module))
+    return LazyRows(size, load, block_size, shares_passes=shares_passes, is_common=is_common_length, sources=sources)
 
 
 def stack_examples(task: Task, dataset: Dataset[Any]) -> tuple[Any, Any]:

@@ -5,7 +5,7 @@ that bounds each example's contribution as the mechanism's proof assumes.
 """
 
 import random  # noqa: TID251 - only its state is set, for the task's own code
-from collections.abc import Callable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,7 +28,8 @@ from fedbucket.learners.neural.checks.examples import NoExamples
 from fedbucket.learners.neural.data.collation import stacks_private_rows
 from fedbucket.learners.neural.data.object_graph import PLAIN_TYPES, walk_objects
 from fedbucket.learners.neural.data.structures import join_rows, list_leaves, list_tensors
-from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.generators import keep_generators, keep_states, seed_each
+from fedbucket.learners.neural.held_generators import find_generators, reseed_secretly
 from fedbucket.learners.neural.per_example.clipped_sum import warn_of_zeroed_examples
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.lazy_rows import Divide, LazyRows
@@ -93,7 +94,17 @@ def train_privately(mechanism: Mechanism, module: Module, examples: Examples) ->
         TrainingPaused, RoundClosed: from `examples.checkpointer`.
     """
     method = _find_method(mechanism)
+    reseed_held_generators(module, examples.loss, examples.inputs, examples.uniforms)
     return method(mechanism, module, examples)
+
+
+def reseed_held_generators(module: Module, loss: Loss, inputs: Tensor | LazyRows, uniforms: NoiseSource) -> None:
+    """Make the draws of the model's, the loss's and the rows' own generators secret, like those of the global ones."""
+    reseed_secretly(find_generators(module, loss, _list_sources(inputs)), uniforms)
+
+
+def _list_sources(inputs: Tensor | LazyRows) -> tuple[Any, ...]:
+    return inputs.sources if isinstance(inputs, LazyRows) else ()
 
 
 def sums_clipped_gradients(settings: FederationSettings) -> bool:
@@ -229,14 +240,16 @@ def _bind_checkpoints_to_rows(examples: Examples, *, is_sampled: bool) -> Checkp
 
 def digest_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> str:
     """Return the SHA-256 of all rows. Random augmentation gets a fixed seed, so that the digest is reproducible."""
-    with _fixed_randomness():
+    with _fixed_randomness(find_generators(_list_sources(inputs))):
         return digest(_stream_tensors(inputs, targets))
 
 
 @contextmanager
-def _fixed_randomness() -> Iterator[None]:
-    """Seed the global generators that a data set may draw from, and restore their secret states afterwards."""
-    with keep_generators():
+def _fixed_randomness(held_generators: Sequence[Any]) -> Iterator[None]:
+    """Seed the generators that a data set may draw from, and restore their secret states afterwards."""
+    with keep_generators(), keep_states(held_generators):
+        for generator in held_generators:  # one seed for all, because processes may find them in different orders
+            seed_each([generator], b"digest")
         torch.default_generator.manual_seed(0)
         random.seed(0)
         np.random.seed(0)  # noqa: TID251

@@ -23,6 +23,7 @@ from fedbucket.learners.neural.data.collation import load_row
 from fedbucket.learners.neural.data.layouts import MAX_REFUSED_LAYOUTS, rank_layouts
 from fedbucket.learners.neural.data.structures import to_device
 from fedbucket.learners.neural.generators import keep_generators, seed_generators
+from fedbucket.learners.neural.held_generators import find_generators, list_task_functions, reseed_secretly
 from fedbucket.learners.neural.model_building import GlobalModels, build_trial_model
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, draw_key
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser
@@ -129,6 +130,7 @@ class SiteScorer:
     def _sum_examples(self, task: Task, scorer: ExampleScorer, held_out: Any, assignment: Assignment) -> Floats:
         assert assignment.mechanism is not None, "only a private study has scoring rounds"
         seed_secretly(self._uniforms)
+        reseed_secretly(find_generators(held_out, list_task_functions(task.module)), self._uniforms)
         key = draw_key()
         settings = assignment.settings
         names = settings.metrics.scores

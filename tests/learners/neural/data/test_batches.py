@@ -66,7 +66,7 @@ def test_augmented_rows_are_not_sliced_from_memory():
 
 
 def test_mixed_shapes_are_loaded_by_row():
-    task = SimpleNamespace(path="task.py", has_own_collate=False, split_example=lambda example, _: example)
+    task = SimpleNamespace(module=None, has_own_collate=False, split_example=lambda example, _: example)
     mixed = ConcatDataset([ROWS, TensorDataset(torch.zeros(2, 7), torch.arange(2))])
     (parts,) = load_batches(task, mixed, batch_size=200)  # a single batch, with one part for each shape
     assert [part.inputs.shape for part in parts] == [(103, 5), (2, 7)]

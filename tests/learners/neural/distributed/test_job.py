@@ -11,6 +11,7 @@ from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
@@ -73,13 +74,28 @@ OTHER_ROWS = "def rows(): return TensorDataset(X.roll(int(os.environ['RANK']), 0
 # In its first launch, rank 1 kills itself in the middle of the gradient sum. About 300 rows are loaded beforehand, for
 # the data's digest, so load 380 is about 80 rows into the rank's half of the sum.
 DYING = """
+import random as python_random
 loads = []
 class Rows(list):
+    generator = python_random.Random()
     def __getitem__(self, index):
         loads.append(index)
         if len(loads) > 380 and (os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == ("1", "0"):
             os.kill(os.getpid(), 9)
-        return super().__getitem__(index)
+        inputs, label = super().__getitem__(index)
+        return inputs + 1e-7 * self.generator.random(), label  # the round resumes only if the digest fixes these draws
+def rows(): return Rows(zip(X, Y))
+"""
+# The rows are augmented by a generator of their own, with a public seed. Each draw is recorded.
+AUGMENTED = """
+import numpy as np
+class Rows(list):
+    generator = np.random.RandomState(0)
+    def __getitem__(self, index):
+        with open(f"draws-{os.environ['RANK']}.txt", "a") as file:
+            print(draw := self.generator.random(), file=file)
+        inputs, label = super().__getitem__(index)
+        return inputs + draw, label
 def rows(): return Rows(zip(X, Y))
 """
 ONE_STEP = PRIVACY | {"epsilon": 1.0}
@@ -95,6 +111,7 @@ FEDERATIONS = {
     "centred": (GENERAL, ONE_STEP),
     "scored": ("def data(source, split): return rows()\n", ONE_STEP),
     "sgd-spectral": (SPECTRAL, DP_SGD),
+    "augmented": (AUGMENTED, ONE_STEP),
     "other-rows": (OTHER_ROWS, ONE_STEP),
     "dying": (DYING, ONE_STEP),
     "sgd-lazy": (LAZY, DP_SGD),  # starts after rank 1 has died
@@ -234,7 +251,7 @@ def test_a_dead_rank_is_an_error_and_the_round_resumes_at_once(job):
 
 
 def test_rounds_are_charged_once_and_only_rank_0_opens_buckets(job):
-    answered = [*DIVIDED, "dying", "scored", "grove.additive"]
+    answered = [*DIVIDED, "dying", "scored", "augmented", "grove.additive"]
     charges = Ledger(job.members.member("alder").state, "data").chain().charges.values()
     assert Counter(charge.federation for charge in charges) == Counter(answered)
     for name in answered:
@@ -260,6 +277,14 @@ def test_undistributed_training_is_reported(job):
 def test_no_rank_or_round_repeats_the_random_numbers_of_dropout(job):
     draws = [tuple(record["draw"]) for record in select(job, kind="span")]
     assert len(set(draws)) == len(draws)
+
+
+def test_ranks_hash_rows_alike_and_then_augment_them_secretly(job):
+    first, second = [(job.members.root / f"alder/draws-{rank}.txt").read_text().split() for rank in (0, 1)]
+    assert len(set(first) & set(second)) >= 301  # the draws for the digest
+    in_sums = first[-100:] + second[-100:]
+    assert len(set(in_sums)) == 200
+    assert not set(map(float, in_sums)) & set(np.random.RandomState(0).random(5000))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
