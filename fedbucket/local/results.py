@@ -13,9 +13,11 @@ from typing import Any
 from fedbucket.aggregator.inspection import outcome
 from fedbucket.aliases import renamed_arguments
 from fedbucket.client import consent
+from fedbucket.client.consortium.other_units import describe_other_units, list_other_units
 from fedbucket.client.device import find_unverified_device
+from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.holdout_rules import find_true_bound
-from fedbucket.client.ledger.ledger import Ledger, events_of
+from fedbucket.client.ledger.ledger import Ledger, events_of, read_chains
 from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
 from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
@@ -37,7 +39,7 @@ from fedbucket.protocol.documents import find
 from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.privacy.earlier_training import read_earlier_training
 from fedbucket.protocol.records import Best, Finished
-from fedbucket.protocol.settings import Budget, FederationSettings
+from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings
 from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.task_files import is_task, read_task_files
 from fedbucket.protocol.weights import layout
@@ -326,7 +328,7 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
     for client in federation.settings.roster:
         settings = federation.clients[client]
         if settings.budget is not None:
-            totals = _read_totals(run.state(client), settings.dataset, settings.budget)
+            totals = _read_totals(run.state(client), settings, settings.budget)
             ledgers[client] = totals.to_dict()
     weight_count = count_noised_weights(federation.settings, layout.layout_of(run.model.read_bytes()))
     devices = {
@@ -342,14 +344,19 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
     }
 
 
-def _read_totals(state: Store, dataset: str, budget: Budget) -> LedgerTotals:
+def _read_totals(state: Store, client: ClientSettings, budget: Budget) -> LedgerTotals:
     """Return the ε that a data set's ledger has spent at the budget's δ, with the caveats on that figure."""
+    dataset = client.dataset
     chain = Ledger(state, dataset).chain()
     events = events_of(chain.charges.values())
+    other_units = {}
+    if budget.unit == "person":
+        other_units = list_other_units(read_chains(state, Entries(state)), dataset, client)
     caveats = (
         find_true_bound(state, chain, budget.delta),  # the corrected ε, if an outdated hold-out rule charged too little
         describe_without_dp(list_without_dp(state, dataset)),
         describe_open_metrics(list_open_metrics(state, chain)),
+        describe_other_units(other_units),
     )
     return LedgerTotals(
         epsilon_spent=epsilon(events, budget.delta),

@@ -10,6 +10,7 @@ from torch.utils.data import Dataset
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.neural.checks.model_checks import drop_undefined_metrics, require_usable_metrics
+from fedbucket.learners.neural.held_generators import find_generators, list_task_functions, reseed_secretly
 from fedbucket.learners.neural.metrics.all_scores import add_mask_loss
 from fedbucket.learners.neural.metrics.evaluation import predict_groups
 from fedbucket.learners.neural.metrics.masks import predicts_masks
@@ -18,7 +19,7 @@ from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import evaluate
+from fedbucket.learners.neural.training import evaluate, seed_secretly
 from fedbucket.learners.results.scores import GROUPED_METRICS, PIXEL_ACCURACY
 from fedbucket.learners.tasks.code import excuse_failed_metrics
 from fedbucket.protocol.errors import TaskError
@@ -57,6 +58,8 @@ def evaluate_global_model(
     # `own_model` is the task's model before the global weights are loaded.
     module, own_model = models.build(task, settings, assignment.model, checks_base=False)
     if share == "noised" and declared_rows is not None:  # valid settings with "noised" always declare a number
+        seed_secretly(uniforms)  # as in training, one row must not shift the others' draws in a known way
+        reseed_secretly(find_generators(held_out, list_task_functions(task.module)), uniforms)
         slots = random_slots(len(cast(Sized, held_out)), count_slots(declared_rows), uniforms)
         return {}, count_correct(task, module, held_out, client.device, slots, own_model)
 

@@ -185,6 +185,15 @@ def test_one_part_changes_only_its_own_example(pixel_site, dtypes, width, positi
     assert np.linalg.norm(with_part - pixel_site.update(ConcatDataset(PARTS))) <= TOLERANCE
 
 
+def test_the_line_for_polars_reads_a_late_odd_row(folder):
+    write(folder, [*ROWS * 3, ["unknown"] * 8])
+    names = {"pl": pl, "names": NUMBERS}
+    with chdir(folder):
+        exec(re.search(r"`(text = pl\.read_csv.*?)`", GUIDE)[1], names)
+    ages = names["text"]["age"].cast(pl.Float64, strict=False)
+    assert ages.to_list() == [*(float(row[0]) for row in ROWS * 3), None]
+
+
 def test_only_the_recipe_handles_an_overlong_first_line(sites, folder, clean):
     frame = pd.read_csv(write(folder, [["1"] * 7, *ROWS]))
     assert np.linalg.norm(list_updates(sites, frame) - clean[pd.read_csv], axis=1).min() > 2

@@ -60,13 +60,14 @@ class MemoryMeter(TorchFunctionMode):
         """The example itself, what a backward pass needs of it, and room to work on the largest tensor."""
         return self._kept_bytes + _COPIES * self._largest_bytes
 
-    def run(self, loss: Loss | None, inputs: Any, targets: Any) -> None:
-        """Run the forward pass of a gradient or, without a loss, that of a prediction."""
+    def run(self, loss: Loss | None, inputs: Any, targets: Any) -> bool:
+        """Run the forward pass of a gradient or, without a loss, that of a prediction. Return True, or raise."""
         saved_tensors = torch.autograd.graph.saved_tensors_hooks(self._count_saved, lambda nothing: nothing)
         with torch.set_grad_enabled(loss is not None), saved_tensors, self, ValueCheck():
             output = call_model(self._model, inputs)
             if loss is not None:
                 loss(output, targets)
+        return True
 
     def __torch_function__(
         self,

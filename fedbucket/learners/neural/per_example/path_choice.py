@@ -185,14 +185,24 @@ class PathChooser:
         return bytes(layer.training for layer in self._general.model.modules())
 
     def _measure_bytes(self, like: Row, with_gradient: bool) -> int:
+        """Return the memory of the first synthetic row that the model accepts, or else the most that any has needed.
+
+        The rows come in the same order as in `accepts`. Another row could set a hidden state before `check_order`.
+        """
         general = self._general
         loss = general.loss if with_gradient else None
-        with self._at_initial_weights():
-            meter = MemoryMeter(general.model, self._usable_bytes, count_bytes(like))
-            if meter.needed_bytes <= self._usable_bytes:
-                with suppress(Exception):  # an object may refuse to be copied
-                    general.run(partial(meter.run, loss), make_synthetic_row(like), _TRIAL_KEY)
-        return meter.needed_bytes
+        row_bytes = count_bytes(like)
+        needed_bytes = MemoryMeter(general.model, self._usable_bytes, row_bytes).needed_bytes
+        if needed_bytes > self._usable_bytes:
+            return needed_bytes
+        for row in _make_trial_rows(like):
+            with self._at_initial_weights():
+                meter = MemoryMeter(general.model, self._usable_bytes, row_bytes)
+                has_run = general.run(partial(meter.run, loss), row, _TRIAL_KEY)
+            needed_bytes = max(needed_bytes, meter.needed_bytes)
+            if has_run or needed_bytes > self._usable_bytes:
+                break
+        return needed_bytes
 
     @contextmanager
     def _at_initial_weights(self) -> Iterator[None]:
@@ -293,6 +303,11 @@ class PathChooser:
         for part, gradient in zip(actual_parts.values(), expected, strict=True):
             part.sub_(gradient)  # `actual` becomes the difference between the paths
         return measure_norm(actual) <= _TOLERANCE * norm
+
+
+def _make_trial_rows(like: Row) -> Iterator[Row]:
+    with suppress(Exception):  # an object may refuse to be copied, and then fails on the general path too
+        yield from vary_synthetic_rows(like)
 
 
 def _measure_part(gradient: Tensor) -> float:

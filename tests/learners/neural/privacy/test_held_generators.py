@@ -2,6 +2,7 @@
 
 import random
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,12 +11,17 @@ from torch import nn
 from torch.utils.data import ConcatDataset, Subset
 
 import fedbucket
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.generators import keep_states, seed_each
 from fedbucket.learners.neural.held_generators import find_generators
+from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.per_example.general_path import GeneralPath
 from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows
+from fedbucket.learners.neural.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.task import task_of
+from fedbucket.protocol.settings import ClientSettings
 from tests.support.federations.connected import Federation, poll
+from tests.support.settings import PRIVATE, federation_settings
 
 GLOBAL = np.random.default_rng(0)
 PUBLIC_DRAWS = set(np.random.RandomState(0).random(20_000).tolist())
@@ -112,6 +118,18 @@ def test_scale_training_and_scoring_rounds_draw_secretly(tmp_path):
         scored_rounds += is_scored
         assert PUBLIC_DRAWS.isdisjoint((held_out if is_scored else training).draws[-12:])
     assert 0 < scored_rounds < 20
+
+
+def test_a_noised_accuracy_draws_secretly():
+    held_out = Noisy()
+    task = task_of({"model": lambda: nn.Linear(2, 2), "data": lambda *_: held_out}, "")
+    roster = [{"id": "alder", "examples": 12, "validation_examples": 12}]
+    metrics = {"share": "noised", "noise_multiplier": 5.0}
+    settings = federation_settings(quorum=1, client=roster, privacy=PRIVATE, metrics=metrics)
+    assignment = SimpleNamespace(settings=settings, model=initial_model(task, settings))
+    client = ClientSettings(id="alder", data="")
+    evaluate_global_model(task, "", assignment, client, GlobalModels(), np.random.default_rng(1).random)
+    assert PUBLIC_DRAWS.isdisjoint(held_out.draws[-12:])
 
 
 @pytest.mark.lengthy
