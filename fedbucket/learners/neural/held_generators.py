@@ -8,7 +8,7 @@ import sysconfig
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -94,7 +94,6 @@ def _list_contents(value: Any, kind: type) -> list[Any]:
     return references
 
 
-@lru_cache(maxsize=1024)
 def _is_infrastructure(kind: type) -> bool:
     """Return whether a class belongs to logging or to fedbucket's connection, which a user's trainer may hold."""
     module = str(kind.__module__)
