@@ -20,8 +20,9 @@ from fedbucket.learners.neural.privacy.private_training import digest_rows, priv
 from fedbucket.learners.neural.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol.settings import ClientSettings
+from tests.support.data.tables import PRIVACY
 from tests.support.federations.connected import Federation, poll
-from tests.support.settings import PRIVATE, federation_settings
+from tests.support.settings import federation_settings
 
 GLOBAL = np.random.default_rng(0)
 PUBLIC_DRAWS = set(np.random.RandomState(0).random(20_000).tolist())
@@ -125,7 +126,7 @@ def test_a_noised_accuracy_draws_secretly():
     task = task_of({"model": lambda: nn.Linear(2, 2), "data": lambda *_: held_out}, "")
     roster = [{"id": "alder", "examples": 12, "validation_examples": 12}]
     metrics = {"share": "noised", "noise_multiplier": 5.0}
-    settings = federation_settings(quorum=1, client=roster, privacy=PRIVATE, metrics=metrics)
+    settings = federation_settings(quorum=1, client=roster, privacy=PRIVACY, metrics=metrics)
     assignment = SimpleNamespace(settings=settings, model=initial_model(task, settings))
     client = ClientSettings(id="alder", data="")
     evaluate_global_model(task, "", assignment, client, GlobalModels(), np.random.default_rng(1).random)
