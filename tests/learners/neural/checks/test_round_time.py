@@ -53,9 +53,10 @@ def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
 @pytest.mark.parametrize(
     ("rows", "rounds", "note"),
     [
-        # Resuming needs the same rows again. fedbucket can seed torch's generator, but not one that the task creates.
+        # Resuming needs the same rows again. fedbucket can seed any generator but one that each row creates.
         (SlowRows(lambda: torch.rand(())), 3, None),
-        (SlowRows(np.random.default_rng(0).random), 3, "restarts instead of resuming"),
+        (SlowRows(np.random.default_rng(0).random), 3, None),
+        (SlowRows(lambda: np.random.default_rng().random()), 3, "restarts instead of resuming"),
         (SlowRows(seconds=0.1), 3, "reads all rows before it resumes"),  # reading takes 500 s
         (SlowRows(), 100, "privacy.sampling_probability"),  # over so many rounds, sampling saves much time
     ],
