@@ -24,8 +24,8 @@ NO_LOWER_LOSS = "On held-out examples, the model's loss is no lower than that of
 GROUPED_METRICS = Notice(
     "grouped-metrics",
     "The outputs differ in shape, so your metrics are means over groups of equal shape, weighted by examples.",
-    "That is not the metric of the whole set, unless it is a mean over examples, such as the mean Dice per scan. A "
-    "group whose metric is NaN is left out.",
+    "That is not the metric of the whole set, unless it is a mean over all examples. The mean Dice per scan is one, "
+    "unless it skips scans without a lesion. A group whose metric is NaN is left out.",
 )
 
 _ERROR_METRIC_WORDS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}

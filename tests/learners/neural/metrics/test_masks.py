@@ -15,7 +15,7 @@ from fedbucket.learners.neural.metrics.masks import predicts_masks
 from fedbucket.learners.results.baseline_checks import describe_failure
 from fedbucket.learners.results.comparison import choose_mask_metric, guess_mask_metric
 from fedbucket.learners.results.personalization import judge_personalization
-from fedbucket.learners.results.scores import Scores
+from fedbucket.learners.results.scores import Scores, warn_of_shape_groups
 from fedbucket.learners.results.site_fit import warn_of_better_local_model
 from fedbucket.local.tuning import is_near_constant
 from fedbucket.reports.content import facts
@@ -156,3 +156,21 @@ def test_the_guides_example_agrees_with_monai():
         reference(model(image[None]) > 0, mask[None])
     assert names["run"].rounds[-1].metrics["dice"] == pytest.approx(reference.aggregate().item(), rel=1e-4)
     assert "dice" in names["run"].result.answer
+
+
+@pytest.mark.lengthy
+@pytest.mark.filterwarnings("ignore")  # MONAI's own
+def test_dice_with_healthy_scans_is_exact_if_it_skips_none():
+    from monai.metrics import DiceMetric, compute_dice
+
+    def metrics(output, masks):
+        return {"dice": compute_dice(output > 0, masks, ignore_empty=False).mean().item()}
+
+    model = build_threshold()
+    scans = draw_scans([(8, 8), (8, 12)] * 2) + draw_scans([(8, 8)] * 3, lesion=0)
+    reference = DiceMetric(ignore_empty=False)
+    for image, mask in scans:
+        reference(model(image[None]) > 0, mask[None])
+    scores = score_task(make_scoring_task(metrics=metrics), model, scans)
+    assert scores.metrics["dice"] == pytest.approx(reference.aggregate().item())
+    assert "scans without a lesion" in warn_of_shape_groups([scores])[0].detail
