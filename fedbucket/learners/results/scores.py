@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from math import sqrt
+from math import isclose, sqrt
 from statistics import fmean, stdev
 from typing import Literal
 
@@ -21,6 +21,7 @@ PERPLEXITY = "perplexity"  # only a model that predicts tokens gets it
 PIXEL_ACCURACY = "pixel_accuracy"  # among shared metrics, it repeats the accuracy to show that this is a mask's
 CONSTANT_LOSS = "loss_of_constant"
 NO_LOWER_LOSS = "On held-out examples, the model's loss is no lower than that of a constant prediction."
+ONLY_MEANS = "The model is hardly better than the mean of each output, such as the mean image: its r² is at most 0.05."
 GROUPED_METRICS = Notice(
     "grouped-metrics",
     "The outputs differ in shape, so your metrics are means over groups of equal shape, weighted by examples.",
@@ -53,6 +54,8 @@ _T_SERIES = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)
 # With few degrees of freedom the series is too low, so these exact values replace it.
 _EXACT_T = {1: 12.706205, 2: 4.302653, 3: 3.182446, 4: 2.776445, 5: 2.570582}
 _ROUNDING_TOLERANCE = 1e-9  # a relative width below this is rounding error
+_SMALL_R2 = 0.05
+_LOSS_TOLERANCE = 1e-3  # relative; a loss is summed in single precision
 
 
 class Scores(Document):
@@ -180,6 +183,20 @@ def note_unknown_directions(metrics: Iterable[str]) -> list[Notice]:
 def warn_of_shape_groups(score_sets: Iterable[Scores]) -> list[Notice]:
     """Return a warning if any of these scores are averages over groups of equal shape."""
     return [GROUPED_METRICS] if any(scores.shape_groups > 1 for scores in score_sets) else []
+
+
+def predicts_only_means(model: Metrics, constant: Metrics) -> bool:
+    """Return whether a model beats the constant only by knowing each output's mean, which a constant image may not.
+
+    r² compares with those means. It judges only a squared error, because other losses need not aim at the mean.
+    """
+    if not {"loss", "r2"} <= model.keys() & constant.keys():
+        return False
+    # A squared error is proportional to 1 - r².
+    expected = constant["loss"] * (1 - model["r2"])
+    is_squared_error = isclose(model["loss"] * (1 - constant["r2"]), expected, rel_tol=_LOSS_TOLERANCE)
+    is_coarse = constant["r2"] < -_LOSS_TOLERANCE
+    return is_squared_error and is_coarse and constant["r2"] < model["r2"] <= _SMALL_R2
 
 
 @renamed_arguments(over="reference")

@@ -18,7 +18,15 @@ from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import Exhibit, Table
 from fedbucket.learners.results.gains import gains_of
 from fedbucket.learners.results.lenient import as_mapping
-from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS, RATIO, is_error, note_unknown_directions
+from fedbucket.learners.results.scores import (
+    CONSTANT_LOSS,
+    NO_LOWER_LOSS,
+    ONLY_MEANS,
+    RATIO,
+    is_error,
+    note_unknown_directions,
+    predicts_only_means,
+)
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.baseline_exhibits import (
@@ -96,6 +104,8 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
         notices.append(_warn_of_constant(parsed))
     elif _has_loss_of_constant(run):
         notices.append(replace(_warn_of_constant(parsed), sentence=NO_LOWER_LOSS))
+    elif predicts_only_means(parsed.metrics.get("federated") or {}, parsed.metrics.get("constant") or {}):
+        notices.append(replace(_warn_of_constant(parsed), sentence=ONLY_MEANS))
     notices += note_unknown_directions(metric_order({*run.results, *metrics}))
     return StudyResult(
         title="",

@@ -16,7 +16,13 @@ from fedbucket.learners.neural.metrics.masks import predicts_masks
 from fedbucket.learners.neural.metrics.measures import compute_measures, total_batches, warn_of_event_count
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import add_tied_names, load_into
-from fedbucket.learners.results.scores import CONSTANT_LOSS, NO_LOWER_LOSS, PIXEL_ACCURACY
+from fedbucket.learners.results.scores import (
+    CONSTANT_LOSS,
+    NO_LOWER_LOSS,
+    ONLY_MEANS,
+    PIXEL_ACCURACY,
+    predicts_only_means,
+)
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -100,4 +106,6 @@ def measure_module(task: Task, module: Module, held_out: Dataset[Any], device: s
     elif CONSTANT_LOSS in measures and measures["loss"] >= measures[CONSTANT_LOSS]:
         is_too_small = len(cast(Sized, held_out)) < _MIN_EXAMPLES
         notices.append(_TOO_FEW if is_too_small else Notice("no-better-than-constant", NO_LOWER_LOSS))
+    elif predicts_only_means(measures, constant_measures) and len(cast(Sized, held_out)) >= _MIN_EXAMPLES:
+        notices.append(Notice("no-better-than-constant", ONLY_MEANS))
     return measures, notices
