@@ -23,7 +23,7 @@ from fedbucket.learners.neural.training import evaluate, seed_secretly
 from fedbucket.learners.results.scores import GROUPED_METRICS, PIXEL_ACCURACY
 from fedbucket.learners.tasks.code import excuse_failed_metrics
 from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.records import MAX_METRICS, Metrics
 from fedbucket.protocol.settings import ClientSettings
 
 log = logging.getLogger(__name__)
@@ -81,6 +81,7 @@ def _measure(task: Task, module: Module, held_out: Dataset[Any], client: ClientS
     else:
         metrics = evaluate(task, module, held_out, client.device)
     if "accuracy" in metrics and predicts_masks(task, module, held_out, client.device):
-        metrics = add_mask_loss(metrics, task, module, held_out, client.device)
-        metrics.setdefault(PIXEL_ACCURACY, metrics["accuracy"])
+        extended = {PIXEL_ACCURACY: metrics["accuracy"]} | add_mask_loss(metrics, task, module, held_out, client.device)
+        if len(extended) <= MAX_METRICS:  # the coordinator accepts no more
+            return extended
     return metrics

@@ -2,6 +2,7 @@
 
 import re
 import warnings
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,12 +13,14 @@ from torch.utils.data import TensorDataset
 import fedbucket
 from fedbucket.learners.neural.metrics.all_scores import score_module, score_task
 from fedbucket.learners.neural.metrics.masks import predicts_masks
+from fedbucket.learners.neural.shared_metrics import _measure
 from fedbucket.learners.results.baseline_checks import describe_failure
 from fedbucket.learners.results.comparison import choose_mask_metric, guess_mask_metric
 from fedbucket.learners.results.personalization import judge_personalization
 from fedbucket.learners.results.scores import Scores, warn_of_shape_groups
 from fedbucket.learners.results.site_fit import warn_of_better_local_model
 from fedbucket.local.tuning import is_near_constant
+from fedbucket.protocol.records import MAX_METRICS
 from fedbucket.reports.content import facts
 from fedbucket.reports.content.baselines import present_comparison
 from tests.support.checkout import ROOT
@@ -174,3 +177,12 @@ def test_dice_with_healthy_scans_is_exact_if_it_skips_none():
     scores = score_task(make_scoring_task(metrics=metrics), model, scans)
     assert scores.metrics["dice"] == pytest.approx(reference.aggregate().item())
     assert "scans without a lesion" in warn_of_shape_groups([scores])[0].detail
+
+
+@pytest.mark.parametrize(("organs", "is_marked"), [(MAX_METRICS - 2, True), (MAX_METRICS - 1, False)])
+def test_marking_a_mask_never_exceeds_the_limit_on_shared_metrics(organs, is_marked):
+    own = {"accuracy": 0.9} | {f"dice_{organ}": 0.5 for organ in range(organs)}
+    task = make_scoring_task(metrics=lambda *_: own)
+    shared = _measure(task, build_threshold(classes=2), SCANS, SimpleNamespace(device="cpu"), is_first=True)
+    assert len(shared) == MAX_METRICS
+    assert ("pixel_accuracy" in shared) == is_marked
