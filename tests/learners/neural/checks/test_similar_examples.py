@@ -1,5 +1,6 @@
 """Repeated visits get a warning, and rows that are only sorted do not."""
 
+import json
 import warnings
 
 import pytest
@@ -9,6 +10,8 @@ from torch.utils.data import TensorDataset, random_split
 
 import fedbucket
 from fedbucket.learners.neural.checks.similar_examples import has_similar_neighbours
+from tests.support.deployment.finished_client import deploy
+from tests.support.learners.table_studies import cli
 
 GENERATOR = torch.Generator().manual_seed(0)
 NOISE = torch.randn(300, 8, generator=GENERATOR)
@@ -69,3 +72,46 @@ def test_a_rehearsal_without_noise_names_the_data_sets():
 def test_personalising_warns():
     with pytest.warns(UserWarning, match="far more alike"):
         fedbucket.personalize(nn.Linear(8, 1), ALIKE["a few patients"], nn.MSELoss())
+
+
+TASK = """
+import torch
+
+def model():
+    return torch.nn.Linear(8, 2)
+
+def data(source, split):
+    generator = torch.Generator().manual_seed(len(split))
+    patients = torch.randn(20, 8, generator=generator).repeat_interleave(5, dim=0)
+    visits = patients + 0.1 * torch.randn(100, 8, generator=generator)
+    return torch.utils.data.TensorDataset(visits, torch.randint(2, (100,), generator=generator))
+"""
+FEDERATION = """
+name = "study"
+rounds = 1
+round = { quorum = 1, deadline = "2h" }
+train = { optimizer = "sgd", learning_rate = 0.1, local_epochs = 1, batch_size = 32 }
+privacy = { mechanism = "none" }
+client = [{ id = "a", examples = 100 }]
+"""
+
+
+@pytest.mark.lengthy
+def test_a_sites_commands_warn(tmp_path):
+    clients = tmp_path / "study/clients"
+    clients.mkdir(parents=True)
+    task = tmp_path / "task.py"
+    task.write_text(TASK)
+    (tmp_path / "study/federation.toml").write_text(FEDERATION)
+    (tmp_path / "study/local.toml").write_text("baselines = false\n")
+    (clients / "a.csv").touch()
+    agreement = f'federation = "study"\ntask = "{task.as_posix()}"\nmechanisms = ["none"]\n'
+    (clients / "a.toml").write_text(f'id = "a"\ndata = "a.csv"\n[[agreement]]\n{agreement}')
+    cli("run", tmp_path / "study/federation.toml", "--out", tmp_path / "runs/study")
+    client = deploy(tmp_path / "runs/study", tmp_path / "site")
+
+    assert "Neighbouring training and held-out examples" in cli("client", "evaluate", client).output
+    personalized = json.loads(
+        cli("client", "personalize", client, "--out", tmp_path / "own.safetensors", "--json").stdout
+    )
+    assert "similar-examples" in [notice["code"] for notice in personalized["notices"]]
