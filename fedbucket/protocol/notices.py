@@ -97,6 +97,7 @@ WarningCode = Literal[
     "unknown-scales",
     "lost-state",
     "no-better-than-constant",
+    "only-means",
     "worsened",
     "imprecise-evaluation",
     "withheld",

@@ -21,7 +21,11 @@ PERPLEXITY = "perplexity"  # only a model that predicts tokens gets it
 PIXEL_ACCURACY = "pixel_accuracy"  # among shared metrics, it repeats the accuracy to show that this is a mask's
 CONSTANT_LOSS = "loss_of_constant"
 NO_LOWER_LOSS = "On held-out examples, the model's loss is no lower than that of a constant prediction."
-ONLY_MEANS = "The model is hardly better than the mean of each output, such as the mean image: its r² is at most 0.05."
+ONLY_MEANS = Notice(
+    "only-means",
+    "The model is hardly better than the mean of each output, such as the mean image.",
+    "Its r² is at most 0.05, so it may have learned little or nothing.",
+)
 GROUPED_METRICS = Notice(
     "grouped-metrics",
     "The outputs differ in shape, so your metrics are means over groups of equal shape, weighted by examples.",

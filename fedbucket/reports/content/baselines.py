@@ -17,7 +17,7 @@ from typing import Any
 from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import Exhibit, Table
 from fedbucket.learners.results.gains import gains_of
-from fedbucket.learners.results.lenient import as_mapping
+from fedbucket.learners.results.lenient import as_mapping, as_numbers
 from fedbucket.learners.results.scores import (
     CONSTANT_LOSS,
     NO_LOWER_LOSS,
@@ -99,13 +99,7 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
     if parsed.gradients:
         details.append(tabulate_gradients(parsed.gradients))
 
-    notices = []
-    if parsed.near_constant:
-        notices.append(_warn_of_constant(parsed))
-    elif _has_loss_of_constant(run):
-        notices.append(replace(_warn_of_constant(parsed), sentence=NO_LOWER_LOSS))
-    elif predicts_only_means(parsed.metrics.get("federated") or {}, parsed.metrics.get("constant") or {}):
-        notices.append(replace(_warn_of_constant(parsed), sentence=ONLY_MEANS))
+    notices = _warn_of_little_learning(run, parsed)
     notices += note_unknown_directions(metric_order({*run.results, *metrics}))
     return StudyResult(
         title="",
@@ -131,6 +125,19 @@ def _arrange_for_own_rows(run: RunFacts, name: str, by_site: Table) -> tuple[lis
     if split:  # the table of means will be collapsed, so repeat its note on the data split in a visible table
         by_site = replace(by_site, notes=(split, *by_site.notes))
     return [*curves, by_site], [means, *test_tables]
+
+
+def _warn_of_little_learning(run: RunFacts, summary: RunSummary) -> list[Notice]:
+    """Return a warning if the model does little more than a constant."""
+    if summary.near_constant:
+        return [_warn_of_constant(summary)]
+    if _has_loss_of_constant(run):
+        return [replace(_warn_of_constant(summary), sentence=NO_LOWER_LOSS)]
+    federated = as_numbers(summary.metrics.get("federated"))
+    constant = as_numbers(summary.metrics.get("constant"))
+    if predicts_only_means(federated, constant):
+        return [replace(ONLY_MEANS, remedy=_warn_of_constant(summary).remedy)]
+    return []
 
 
 def _has_loss_of_constant(run: RunFacts) -> bool:

@@ -107,5 +107,5 @@ def measure_module(task: Task, module: Module, held_out: Dataset[Any], device: s
         is_too_small = len(cast(Sized, held_out)) < _MIN_EXAMPLES
         notices.append(_TOO_FEW if is_too_small else Notice("no-better-than-constant", NO_LOWER_LOSS))
     elif predicts_only_means(measures, constant_measures) and len(cast(Sized, held_out)) >= _MIN_EXAMPLES:
-        notices.append(Notice("no-better-than-constant", ONLY_MEANS))
+        notices.append(ONLY_MEANS)
     return measures, notices

@@ -79,7 +79,7 @@ def test_an_autoencoder_of_the_mean_image_gets_a_warning(share, loss, expected):
     examples = TensorDataset(IMAGES, IMAGES)
     measures, notices = measure_module(make_scoring_task(loss=loss), build_autoencoder(share), examples, "cpu")
     assert measures["loss"] < measures["loss_of_constant"]
-    assert [notice.sentence for notice in notices] == expected
+    assert notices == expected
 
 
 @pytest.mark.lengthy
@@ -88,4 +88,4 @@ def test_a_rehearsal_warns_of_the_mean_image():
     examples = IMAGES, IMAGES
     with warnings.catch_warnings(record=True, action="always") as caught:
         fedbucket.simulate(build_autoencoder(0), examples, nn.MSELoss(), sites=2, test=examples, quiet=True, **options)
-    assert sum(ONLY_MEANS in str(warning.message) for warning in caught) == 1
+    assert sum(ONLY_MEANS.sentence in str(warning.message) for warning in caught) == 1
