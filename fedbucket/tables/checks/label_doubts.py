@@ -64,8 +64,8 @@ def describe_lost_numbers(name: str, readings: Readings, missing_codes: tuple[st
         return None
     return (
         f"has {_quote(readings, lost)}, which the study reads as missing: if that is right, declare "
-        f"`missing = {toml_value(lost[:_MAX_LISTED])}` in {column_heading(name)}. If it is an answer, remove its label "
-        "from the file, or ask for `plausible` limits around it"
+        f"`missing = {toml_value(lost[:_MAX_LISTED])}` in {column_heading(name)}. If it is an answer, write its "
+        "number without a label, or ask for `plausible` limits around it"
     )
 
 

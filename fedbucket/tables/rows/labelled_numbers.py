@@ -26,13 +26,13 @@ _NUMBER_WORDS = (  # English, German, French and Spanish, from 0 up
 _NUMBER_BY_WORD = {word: number for number, words in enumerate(_NUMBER_WORDS) for word in words.split()}
 _AMOUNT = rf"(?<![\w.,-])[$€£]?(?P<amount>-?\d+(?:[.,]\d+)*|{'|'.join(_NUMBER_BY_WORD)})(?!\w)"
 _UNIT = r"%|(?:year|yr|month|week|day|hour|minute|time|person|room|drink|cigarette)s?(?: old)?|child(?:ren)?|people"
-_DIRECTION = (
-    "more|over|older|above|higher|greater|longer|up|less|fewer|under|younger|below|lower"
-    "|mehr|älter|weniger|plus|moins|más|menos"
-)
+_UP = "more|over|older|above|higher|greater|longer|up|mehr|älter|plus|más"
+_DOWN = "less|fewer|under|younger|below|lower|weniger|moins|menos"
 _EXACT = re.compile(rf"{_AMOUNT}(?: ?(?:{_UNIT}))?")
-_OPEN_END = re.compile(rf"{_AMOUNT}(?: ?\+|(?: ?%| \w+){{0,3}}? (?:or|and|oder|und|ou|et|o|y) (?:{_DIRECTION})\b)")
-_BOUND = re.compile(rf"(?:\b(?:{_DIRECTION})(?: than| als| de)?|\bat (?:least|most)|\bup to|[<>]=?|[≤≥]) ?{_AMOUNT}")
+_OPEN_END = re.compile(rf"{_AMOUNT}(?: ?\+|(?: ?%| \w+){{0,3}}? (?:or|and|oder|und|ou|et|o|y) (?:{_UP}|{_DOWN})\b)")
+_LOWER_BOUND = re.compile(rf"(?:\b(?:{_UP})(?: than| als| de)?|\bat least|>=?|≥) ?{_AMOUNT}")
+_UPPER_BOUND = re.compile(rf"(?:\b(?:{_DOWN})(?: than| als| de)?|\bat most|\bup to|<=?|≤) ?{_AMOUNT}")
+_DIGITS = re.compile(r"(?<![\w.,])-?\d+(?:[.,]\d+)*")
 _REPEATED_CODE = re.compile(r"(?:\[-?\d+\]|\(-?\d+\)|-?\d+[.:)]|-?\d+ [-=]) ")  # as in "99. Refused"
 _USUAL_MISSING_CODE = re.compile(r"9+[5-9]|66+|77+|88+|9{2,}\d|9+\.9+")
 # This list only ever withholds a number.
@@ -46,17 +46,17 @@ _MAX_SCALE_WIDTH = 10
 
 def states_amount(code: float, label: str) -> bool:
     """Return whether a label clearly states its own code as an amount, as "none", "8 or more" or "90+" do."""
-    text = fold_text(label)
-    repeated = _REPEATED_CODE.match(text)
-    if repeated:
-        text = text[repeated.end() :]
+    text = _strip_repeated_code(label)
     if may_mean_no_answer(text):
         return False
     exact = _EXACT.fullmatch(text) or _OPEN_END.search(text)
     if exact:
         return _read_amount(exact) == code
-    bound = _BOUND.search(text)
-    return bound is not None and abs(_read_amount(bound) - code) <= 1  # 8 can be "more than 7"
+    lower = _LOWER_BOUND.search(text)
+    if lower and 0 <= code - _read_amount(lower) <= 1:  # 8 can be "more than 7"
+        return True
+    upper = _UPPER_BOUND.search(text)
+    return upper is not None and 0 <= _read_amount(upper) - code <= 1
 
 
 def may_be_answer(code: float, label: str, limits: tuple[float, float] | None = None) -> bool:
@@ -79,7 +79,26 @@ def keeps_number(code: float, label: str, limits: tuple[float, float] | None) ->
     """Return whether a labelled cell counts as its code. `limits` are the study's, in the file's unit."""
     if states_amount(code, label):
         return True
-    return limits is not None and limits[0] <= code <= limits[1] and may_be_answer(code, label, limits)
+    if limits is None or not limits[0] <= code <= limits[1]:
+        return False
+    return may_be_answer(code, label, limits) and not _states_other_amount(code, label, limits)
+
+
+def _states_other_amount(code: float, label: str, limits: tuple[float, float]) -> bool:
+    """Return whether a label has amounts other than its code, as 4 = "8 or more" from Stata's `encode` does."""
+    text = _strip_repeated_code(label)
+    stated = _EXACT.fullmatch(text) or _OPEN_END.search(text) or _LOWER_BOUND.search(text) or _UPPER_BOUND.search(text)
+    if stated:
+        is_end_of_scale = text.isalpha() and _read_amount(stated) == 0 and limits[0] > 0 and code in limits
+        return not is_end_of_scale  # "1 = never" on a scale from 1 to 5 is no amount
+    numbers = _DIGITS.findall(text) or _DIGITS.findall(fold_text(label))
+    return bool(numbers) and code not in map(parse_number, numbers)
+
+
+def _strip_repeated_code(label: str) -> str:
+    text = fold_text(label)
+    repeated = _REPEATED_CODE.match(text)
+    return text[repeated.end() :] if repeated else text
 
 
 def _read_amount(match: re.Match[str]) -> float:

@@ -164,7 +164,7 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
             if declared.labelled_numbers:
                 _keep_labelled_numbers(numbers, _find_limits(column, column_format), written_codes)
             _convert_unit(numbers, column, column_format.factor, column_format.offset)
-            _read_agreed_labels(numbers, column, missing_codes)
+            _read_agreed_labels(numbers, column, missing_codes, declared.labelled_numbers)
             parsed[name] = numbers
         else:
             parsed[name] = parse_identifiers(cells, missing_codes)
@@ -204,8 +204,11 @@ def _keep_labelled_numbers(
     numbers.values = np.where(numbers.missing, np.nan, np.where(is_kept, kept[indices], numbers.values))
 
 
-def _read_agreed_labels(numbers: ParsedCells, column: Numeric, missing_keys: Set[str]) -> None:
-    """Give each cell that is no number, but one of the study's labels, that label's number, in place."""
+def _read_agreed_labels(numbers: ParsedCells, column: Numeric, missing_keys: Set[str], reads_codes: bool) -> None:
+    """Give each cell that is no number, but one of the study's labels, that label's number, in place.
+
+    A cell with a value label must have the study's code too, so it stays missing without `reads_codes`.
+    """
     if not column.level_labels:
         return
     index = LevelIndex(list(column.level_labels), column.level_labels)
@@ -215,7 +218,8 @@ def _read_agreed_labels(numbers: ParsedCells, column: Numeric, missing_keys: Set
         level = index.find_label(text) if math.isnan(parse_number(text)) else None
         if level is None or level_key(text) in missing_keys or level_key(own_code or text) in missing_keys:
             continue
-        if own_code is None or index.find_code(own_code) == level:  # a reversed scale cannot be read by its ends
+        # A reversed scale cannot be read by its ends.
+        if own_code is None or (reads_codes and index.find_code(own_code) == level):
             agreed[position] = parse_number(index.levels[level])
     is_label = ~np.isnan(agreed[indices])
     numbers.values = np.where(is_label, agreed[indices], numbers.values)

@@ -87,6 +87,25 @@ def test_any_other_label_is_missing(code, label, limits):
     assert read_number(code, label, limits) is None
 
 
+@pytest.mark.parametrize(
+    ("code", "label"),
+    [(4, "8 or more"), (5, "none"), (2, "three"), (2, "10-19"), (2, "2. 10-19"), (6, "more than 7"), (2, "under 1")],
+)
+def test_a_label_of_another_amount_never_gives_its_code(code, label):
+    assert read_number(code, label, (0, 20)) is None
+
+
+@pytest.mark.parametrize(("code", "label"), [(1, "never"), (1, "1 - no one"), (5, "always (5)"), (2, "ein wenig")])
+def test_a_point_of_a_scale_may_resemble_an_amount(code, label):
+    assert read_number(code, label, (1, 5)) == code
+
+
+def test_without_labelled_numbers_the_files_codes_decide_nothing():
+    column = Numeric(kind="numeric", level_labels={"3": "many"})
+    for code in (3, 4):  # one more distinct value shifts the codes of `encode`
+        assert np.isnan(parse(column, LabelledCells([float(code)], {code: "many"}), labelled_numbers=False)).all()
+
+
 def test_limits_admit_a_point_of_a_scale():
     assert read_number(10, "right", (1, 10)) == 10
     assert read_number(-3, "strongly disagree", (-3, 3)) == -3
