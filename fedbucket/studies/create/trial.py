@@ -185,6 +185,8 @@ def draft_trial(
     # Propose the study from the data.
     with open_tables(trial_sites.tables, uses_all_columns) as sites:
         proposal = _propose(sites, request, scope.matched_with(sites.names))
+        losses = [notice for name, notice in trial_sites.column_notices.items() if name in proposal.table.columns]
+        proposal = replace(proposal, notices=(*proposal.notices, *losses))
         sources = dict(zip(trial_sites.tables, sites.sources, strict=True))
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}
         proposal = note_left_out_rows(proposal, sources, checked)

@@ -309,7 +309,7 @@ def _build_typed_array(parts: Sequence[RawColumn]) -> Any:
 
 
 def _find_amounts(parts: Sequence[RawColumn], texts: Sequence[str]) -> dict[str, str]:
-    """Return the code of each label that states an amount, in a column of numbers. A site's file keeps no codes."""
+    """Return the `read_number_labels` of a column of numbers. A site's file keeps no codes."""
     label_codes: dict[str, str] = {}
     for part in parts:
         codes = part.list_label_codes()
@@ -319,7 +319,7 @@ def _find_amounts(parts: Sequence[RawColumn], texts: Sequence[str]) -> dict[str,
     has_points = any(math.isnan(parse_number(label)) for label in label_codes.keys() - readings)
     if has_points or label_codes.keys() >= set(texts) - {""}:  # a scale, or a category
         return {}
-    return {label: code for label, code in readings.items() if code}
+    return readings
 
 
 def _is_mostly_labelled(texts: Sequence[str], labels: Sequence[str]) -> bool:
