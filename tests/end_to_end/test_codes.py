@@ -166,6 +166,28 @@ def test_predict_reads_every_form(mixed, odds):
     assert text.startswith("prediction,probability_2,probability_1")
 
 
+def test_a_members_dictionary_finds_headings_that_no_study_labels(tmp_path):
+    sites = {"north": "labels", "south": "codes"}
+    for site, form in sites.items():
+        write_site(tmp_path / site, form, make_rows(100))
+    parties, seen = form_consortium(tmp_path, sites, "--no-privacy --input children")
+    assert "lacks" not in seen["north"]
+    parties.run("parent", f"new later --dictionary {parties.url} --target died --model glm --no-privacy --input sex")
+    parties.parent("start later/federation.toml --purpose Test --yes")
+    assert "Approved" in approve(parties, "north", "later")
+
+
+@pytest.mark.parametrize("option", ["--sites 3", "--site-column sex"])
+def test_a_divided_file_keeps_a_number_with_many_refusals(tmp_path, option):
+    parties = Parties(tmp_path)
+    write_site(tmp_path / "parent", "spss", make_rows())
+    output = parties.run("parent", f"new split --from rows.sav {option} --target died --model glm --no-privacy")
+    columns = tomllib.loads((tmp_path / "parent/split/federation.toml").read_text())["table"]["columns"]
+    assert columns["age"]["kind"] == "numeric"
+    assert "'age' has 999 = 'keine Angabe'" in output
+    assert "'ward' has 9 = " not in output
+
+
 class TestOppositeCodes:
     @pytest.fixture
     def parties(self, tmp_path):

@@ -1,9 +1,9 @@
 """Prepare what a member publishes with `--dictionary`, and what it should know before it confirms."""
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.consortium.dictionaries import PublishedColumn
@@ -11,6 +11,8 @@ from fedbucket.protocol.errors import FedbucketError, TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FileFormat, Table
 from fedbucket.studies.members.joining import Draft
+from fedbucket.tables.detect.file_section import update_declaration
+from fedbucket.tables.detect.label_headers import declare_headings
 from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.dictionaries.label_conflicts import compare_labels
 from fedbucket.tables.dictionaries.proposal import tidy_columns
@@ -62,17 +64,40 @@ def prepare_publication(dictionary: Dictionary, draft: Draft, invited: Table | N
     return Publication(tuple(columns), left_out, tuple(notices), tuple(codes))
 
 
+def add_labelled_headings(draft: Draft, dictionary: Dictionary | None) -> Draft:
+    """Return the draft with the `name` of each column that its label heads, if the table is on this machine.
+
+    A column's label is not published, so a study that is drafted from the bucket could not find such a column.
+    """
+    if dictionary is None:
+        return draft
+    source = _locate_table(draft)
+    try:
+        declared = declare_headings(source, dictionary.usable, list(dictionary.entries)).declared
+    except (FedbucketError, OSError):
+        return draft
+    if declared.columns == source.declared.columns:
+        return draft
+    return replace(draft, text=update_declaration(draft.text, declared, draft.table))
+
+
+def _locate_table(draft: Draft) -> Source:
+    settings = draft.table_settings
+    return Source.of(os.path.normpath(draft.folder / settings.data), settings.file)  # the folder may not exist yet
+
+
 def _warn_of_absent_columns(names: list[str], draft: Draft) -> Iterator[Notice]:
     """Warn of columns that the table lacks, if it is on this machine. Only its header is read."""
     settings = draft.table_settings
     absent = []
     with suppress(FedbucketError, OSError):
-        source = Source.of(draft.folder / Path(settings.data), settings.file)
+        source = _locate_table(draft)
         positions = locate_columns(read_names(source), names, source.declared)
         absent = [repr(name) for name in names if not positions[name]]
     if absent:
         sentence = f"{settings.data} lacks {join_first_few(absent, _MAX_LISTED)}."
-        yield Notice("data-doubt", sentence, remedy="Remove them from the dictionary, or studies will ask for them.")
+        remedy = "Remove them from the dictionary, or declare each one's heading as `name` in [file.columns.NAME]."
+        yield Notice("data-doubt", sentence, remedy=remedy)
 
 
 def _warn_of_mapped_levels(dictionary: Dictionary, draft: Draft) -> Iterator[Notice]:

@@ -109,7 +109,7 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
             notes.append(text)
 
     unagreed = [name for name in declared.columns if name not in table.read_columns]
-    notes += [f"{column_heading(name)} has no effect: {name!r} is not an agreed column" for name in unagreed]
+    notes += [f"{column_heading(name)} has no effect on this study, which does not use {name!r}" for name in unagreed]
     is_changed = detection.declared.model_dump() != declared.model_dump()
     proposed = detection.declared if is_changed else None
     return Fitness(checked, problems, notes, proposed, doubts=doubt_texts)

@@ -2,18 +2,31 @@
 
 import re
 from collections import defaultdict
+from collections.abc import Mapping, Sequence
 
-from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.tables.dictionaries.entries import Entry
 from fedbucket.tables.formats.normalising import fold_text, tidy_label
 from fedbucket.tables.formats.sources import Source, locate_columns, read_names
 
 
 def declare_labelled_names(source: Source, table: Table) -> Source:
-    """Return the source with the `name` of each absent column whose label is exactly one of the other headings."""
-    if not any(column.label for column in table.columns.values()):
+    """Return the source with the headings of a study's columns, as `declare_headings` finds them."""
+    return declare_headings(source, table.columns, table.read_columns)
+
+
+def declare_headings(
+    source: Source, described: Mapping[str, Numeric | Category | Date | Entry], names: Sequence[str]
+) -> Source:
+    """Return the source with the `name` of each absent column whose label is exactly one of the other headings.
+
+    Args:
+        names: the `described` columns, and any others whose headings are taken.
+    """
+    if not any(column.label for column in described.values()):
         return source
     header = read_names(source)
-    positions = locate_columns(header, table.read_columns, source.declared)
+    positions = locate_columns(header, names, source.declared)
     taken = {position for matches in positions.values() for position in matches}
     headings_by_key = defaultdict(list)
     for position, heading in enumerate(header):
@@ -21,7 +34,7 @@ def declare_labelled_names(source: Source, table: Table) -> Source:
             headings_by_key[_list_words(heading)].append(heading)
 
     columns = dict(source.declared.columns)
-    for name, column in table.columns.items():
+    for name, column in described.items():
         in_file = source.declared.column(name)
         if positions[name] or in_file.name or not column.label:
             continue

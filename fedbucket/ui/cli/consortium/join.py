@@ -27,7 +27,7 @@ from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.approve.questions import ASK_FOR_MIN_ROWS, ASK_TO_REQUIRE_PRIVACY
 from fedbucket.studies.budget.budget_text import describe_typical_studies
 from fedbucket.studies.members import joining, table_drafts
-from fedbucket.studies.members.describing import Publication
+from fedbucket.studies.members.describing import Publication, add_labelled_headings
 from fedbucket.studies.members.join_request import (
     JoinRequest,
     count_for_card,
@@ -182,6 +182,7 @@ def command(
             # A dry run, whose result is discarded: it reports conflicting settings before the slow check of the data.
             joining.add_membership(joining.add_stores(draft, stores), invitation)
             confirm_same_persons(draft, same_persons)
+            draft = add_labelled_headings(draft, dictionary)
             draft, examples = check_data(draft, invitation, examples)
             draft = join_with_limits(joining.add_stores(draft, stores))
             publication = confirm_publication(dictionary, draft, invitation.consortium, yes, invitation.table)

@@ -19,6 +19,7 @@ from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import check_identifier
 from fedbucket.studies.members import joining, offering
+from fedbucket.studies.members.describing import add_labelled_headings
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.ledger_index import LedgerIndex
 from fedbucket.studies.members.member_access import is_deployed, open_member
@@ -126,6 +127,7 @@ def command(
             if has_terraform_root:
                 require_one_data_bucket(draft.settings)
             confirm_same_persons(draft, same_persons)
+            draft = add_labelled_headings(draft, dictionary)
             draft = _offer(member, draft, offer, examples, persons, dictionary, yes=yes)
         _finish(client, draft, consortium, has_terraform_root)
 
