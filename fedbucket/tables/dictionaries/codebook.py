@@ -36,7 +36,7 @@ _HEADINGS = {
         *("levels", "categories", "choices", "codes", "coding", "value labels", "values", "options"),
         *("allowed values", "possible values", "permitted values", "valid values", "permissible values"),
         *("allowable values", "accepted values", "response options", "factor levels", "variable coding"),
-        *("value codes", "coded values", "values range", "range values"),
+        *("value codes", "coded values", "values range", "range values", "coding or range"),
     ),
     "limits": ("limits", "range", "valid range", "allowed range", "min max", "value range", "range of values"),
     "minimum": ("minimum", "min", "lower limit", "lower", "low", "min value", "minimum value"),
@@ -261,7 +261,8 @@ def _read_number(entry: Entry, row: Row, has_decimal_commas: bool) -> Entry:
             limits = listed_limits
         elif code not in entry.missing_codes:
             if math.isnan(parse_number(code)):
-                raise ValueError(f"expected a number, got {code!r}: write limits such as '0 to 100', or empty the cell")
+                remedy = "write limits such as '0 to 100' or codes such as '1 = mild', or empty the cell"
+                raise ValueError(f"expected a number, got {code!r}: {remedy}")
             levels[code] = label
 
     minimum, maximum = limits

@@ -180,7 +180,11 @@ def _tidy_entry(source: str, entry: Entry) -> Entry:
     if entry.kind == "text":
         return replace(entry, reason=entry.reason or FREE_TEXT)
     if entry.kind == "category" and len(entry.levels) < 2:
-        return replace(entry, reason=entry.reason or "is a category with fewer than two listed levels")
+        return replace(
+            entry,
+            reason=entry.reason
+            or "is a category with fewer than two listed levels: list them, in a codebook under the heading levels",
+        )
     return entry
 
 

@@ -15,10 +15,10 @@ _SPELLINGS = {
         "(unsigned )?(u?int|integer|(big|small|tiny|medium) ?int)( unsigned| lbl)?|count|whole number|discrete|year"
         "|byte|short|long|restricted numeric"
     ),
-    "category": "category|categorical|cat|factor|fctr?|nominal|enum|choice|coded?|radio|dropdown|qualitative",
+    "category": "category|categorical( int)?|cat|factor|fctr?|nominal|enum|choice|coded?|radio|dropdown|qualitative",
     "ordered": "ordered( category| categorical| factor)?|ordinal|ord( factor)?|likert( scale)?",
     "yes/no": "yes ?no|y n",
-    "boolean": "boolean|bool|binary|logical|lgl|logi|bit|flag|dichotomous|true ?false|0 1|dummy|indicator",
+    "boolean": "boolean|bool|bin(ary)?|logical|lgl|logi|bit|flag|dichotomous|true ?false|0 1|dummy|indicator",
     "date": (
         "i?date|(small)?date ?time(offset)?|timestamp(tz| with(out)? time zone)?|dttm|posix[cl]?t( posixt)?|[aes]date"
     ),

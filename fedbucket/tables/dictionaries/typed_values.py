@@ -30,6 +30,7 @@ _FROM = re.compile(rf"(?:>=?|≥|at least|min(?:imum)?:?|from) ?(?P<low>{_NUMBER
 _AND_MORE = re.compile(rf"(?P<low>{_NUMBER}) ?(?:\+|-|\.\.|or more)")
 _UP_TO = re.compile(rf"(?:<=?|≤|at most|max(?:imum)?:?|up to) ?(?P<high>{_NUMBER}){_UNIT}")
 _AMBIGUOUS_NUMBER = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")
+_SCIENTIFIC = re.compile(r"-?\d(\.\d+)?[eE]\+\d\d")  # as a spreadsheet may write a whole number
 _CODE = r"[\w.+-]+"
 _EQUALS_LABEL = re.compile(rf"(?P<code>{_CODE}) ?= ?(?P<label>.+)")
 # With any other mark, the code is a number and the label starts with no digit: "18 - 39" is one level.
@@ -104,6 +105,8 @@ def parse_missing_codes(text: str, has_decimal_commas: bool = False) -> list[str
     codes = []
     for code in parse_levels(text):
         codes += list_integers(find_limits(code)) or [code]
+        if _SCIENTIFIC.fullmatch(code):  # a category's cells are matched as text
+            codes.append(f"{parse_number(code):.15g}")
     return codes
 
 

@@ -140,7 +140,7 @@ class TestCodebook:
             ("number", "<dbl>|int64|UInt8|double precision|BIGINT|numeric(8,2)|F8.2|F3|Scale|byte|%9.0g|dbl+lbl"),
             ("text", "chr|object|string[python]|character varying(20)|NVARCHAR2(5)|A20|str12|strL|%20s"),
             ("date", "POSIXct|dttm|datetime64[ns, UTC]|timestamp with time zone|ADATE10|%td"),
-            ("category", "fct|lgl|bit|ord"),
+            ("category", "fct|lgl|bit|bin|ord|categorical int"),
         ],
     )
     def test_types_as_programs_name_them(self, read, kind, names):
@@ -201,6 +201,19 @@ class TestCodebook:
     )
     def test_clear_missing_codes_are_taken(self, read, heading, row, codes):
         assert read(f"name,type,limits,{heading}\nx,int,{row}\n").entries["x"].missing_codes == codes
+
+    def test_a_missing_code_in_scientific_notation_matches_its_level(self, read):
+        entry = read("name,type,coding or range,missing codes\nx,category,1; 2; 9,9E+00\n").entries["x"]
+        assert entry.levels == ("1", "2")
+        assert "9" in entry.missing_codes
+
+    def test_a_category_without_levels_is_told_where_they_go(self, read):
+        with pytest.raises(RequestError, match="under the heading levels"):
+            find_entry(read("name,type,key\nx,category,a; b\n"), "target", "x")
+
+    def test_unreadable_codes_of_a_number_are_told_their_form(self, read):
+        with pytest.raises(TaskError, match="1 = mild"):
+            read("name,type,value labels\nx,haven_labelled,11. Rondonia; 12. Acre\n")
 
     def test_a_heading_that_is_not_read_is_named(self, read):
         (notice,) = read("name,type,mising,unit,NA codes,\nage,number,-99,years,-98,\n").notices
