@@ -9,19 +9,23 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import product
 from threading import Event
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from fedbucket.deployment.runtime.torchrun import _LOOPBACK, Launch, choose_rendezvous, find_approved_task, find_launch
+from fedbucket.learners.neural.distributed import rank_worker
 from fedbucket.learners.neural.distributed.rank_group import RankGroup
-from fedbucket.learners.neural.distributed.rank_sums import divide_slots
-from fedbucket.protocol.errors import ConsentRefused, RankLost, SettingsError
-from fedbucket.protocol.settings import read_client
-from fedbucket.protocol.settings.client import Torchrun
+from fedbucket.learners.neural.distributed.rank_sums import divide_slots, open_round
+from fedbucket.protocol.errors import ConsentRefused, RankLost, SettingsError, TaskError
+from fedbucket.protocol.settings import FileFormat, read_client
+from fedbucket.protocol.settings.client import DEFAULT_TABLE, Torchrun
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.formats.sources import Source
 from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import client_settings, federation_settings
-from tests.support.studies.member_folders import MemberFolders, run
+from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
 
 
 def test_every_slot_is_in_one_span_of_whole_micro_batches():
@@ -60,6 +64,24 @@ def test_commands_that_every_rank_would_repeat_are_refused(command):
     result = run(*command.split(), "any.toml", env={"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "2"})
     assert result.exit_code == 1
     assert "fedbucket client job" in result.output
+
+
+def test_other_ranks_read_a_table_as_rank_0_does(tmp_path, monkeypatch):
+    declared = FileFormat(labelled_numbers=False, columns={"age": {"missing": ("999",)}})  # not in client.toml
+    sources = []
+
+    def record_source(task, source, *_, **__):
+        sources.append(source)
+        raise TaskError("enough is seen")
+
+    monkeypatch.setattr(rank_worker, "training_data", record_source)
+    (tmp_path / "task.py").write_text("def model(): ...\ndef data(source, split): ...\ndef loss(output, target): ...\n")
+    settings = federation_settings(privacy=PRIVACY)
+    worker = rank_worker.RankWorker(client_settings("alder", settings), tmp_path, None, lambda *_: "task.py", None)
+    ranks = SimpleNamespace(size=2, request=lambda rank, frames: worker(frames))
+    assignment = SimpleNamespace(settings=settings, model=layout.dump({"weight": np.zeros(2, np.float32)}, {}))
+    with open_round(ranks, assignment, DEFAULT_TABLE, Source.of(tmp_path / "rows.sav", declared)):
+        assert [source.declared for source in sources] == [declared]
 
 
 def test_rank_refuses_settings_that_were_not_agreed(tmp_path):
