@@ -86,6 +86,7 @@ STUDIES = {
     "987c6d0a": RELEASE_0_9,
 }
 CONSORTIUMS = ("consortium", "named-table", "rejoined", "dictionary")
+SOURCES = {"dictionary": ("--dictionary", "codebook.csv")}  # the other studies are drafted from the sites' files
 CODEBOOK = """name,type,levels,limits,unit,missing
 dose,number,,0 to 100,mg,-99
 route,category,injected | oral,,,
@@ -217,10 +218,8 @@ def write_draft(name):
         replace_in(Path("a.csv"), r"^(1\d,.*,)\w+$", r"\1")  # blank the outcome where the dose is 10 to 19
     elif name.startswith("validation"):
         Path("score.toml").write_text(SCORE)
-    source = ("--from", *(f"{site}.csv" for site in SITES))
-    if name == "dictionary":
-        source = ("--dictionary", "codebook.csv")
-    fedbucket("new", "study", *options, *source)
+    files = ("--from", *(f"{site}.csv" for site in SITES))
+    fedbucket("new", "study", *options, *SOURCES.get(name, files))
     adjust_draft(name)
 
 
