@@ -51,11 +51,13 @@ class TensorRates(Document):
 
     Attributes:
         has_overshot: whether a round's gradient has opposed the momentum, which ends the approach to large targets.
+        shared_moments: whether `train.shared_moments` applies to this model.
     """
 
     rates: dict[str, Positive]
     pretrained: tuple[str, ...] = ()
     has_overshot: bool = False
+    shared_moments: bool = Field(default=False, exclude_if=lambda is_on: not is_on)
 
 
 def read_tensor_rates(metadata: Mapping[str, str]) -> TensorRates | None:

@@ -4,7 +4,8 @@
 This module calls the underlying functions `sgd` and `adam`, which skip that import and give identical results.
 """
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -15,7 +16,13 @@ from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.neural.master_weights import MasterWeights
 from fedbucket.protocol.settings.train import OptimizerName
 
+SharedAxes = Mapping[int, tuple[int, ...]]  # by the parameter's index
+
 MASTER = "master"  # the name under which a checkpoint stores a master copy
+_BETA_1 = 0.9
+_BETA_2 = 0.999
+_EPS = 1e-8
+_SHARED_RATE_FACTOR = 1.5  # most weights take shorter steps if they share their second moment
 
 
 class LocalOptimizer:
@@ -31,6 +38,7 @@ class LocalOptimizer:
         damping: an addition to Adam's ε.
         undecayed: the indices of the parameters that get no weight decay.
         may_fuse: whether Adam may use PyTorch's fused kernel, which is faster but rounds differently.
+        shared: with "adamw", the axes along which a parameter's weights share their second moment, at a higher rate.
 
     Attributes:
         state: the momentum or the moment estimates, by the parameter's index and then by name.
@@ -48,6 +56,7 @@ class LocalOptimizer:
         damping: float = 0.0,
         undecayed: Sequence[int] = (),
         may_fuse: bool = False,
+        shared: SharedAxes | None = None,
     ) -> None:
         self.masters = MasterWeights(parameters)
         self._parameters = self.masters.stepped
@@ -65,6 +74,7 @@ class LocalOptimizer:
             self._groups.append((factor, 0.0 if index in undecayed else weight_decay))
         self._damping = damping
         self._may_fuse = may_fuse
+        self._shared = shared or {}
         self.state: dict[int, dict[str, Tensor]] = {}
 
     @renamed_arguments(place="parameter_index")
@@ -104,7 +114,11 @@ class LocalOptimizer:
         trained = {}
         gradients = []
         for index, parameter in enumerate(self._parameters):
-            if parameter.grad is not None and self._groups[index] == (factor, decay):
+            if parameter.grad is None or self._groups[index] != (factor, decay):
+                continue
+            if index in self._shared:
+                self._step_shared(index, parameter.grad, _SHARED_RATE_FACTOR * rate, decay, factor * self._damping)
+            else:
                 trained[index] = parameter
                 gradients.append(parameter.grad)
         if self._kind == "sgd":
@@ -150,15 +164,30 @@ class LocalOptimizer:
             max_exp_avg_sqs=[],
             state_steps=[state["step"] for state in states],
             amsgrad=False,
-            beta1=0.9,
-            beta2=0.999,
+            beta1=_BETA_1,
+            beta2=_BETA_2,
             lr=rate,
             weight_decay=decay,
             decoupled_weight_decay=self._kind == "adamw",
-            eps=1e-8 + damping,
+            eps=_EPS + damping,
             maximize=False,
             fused=True if is_fused else None,  # None lets PyTorch choose among the other kernels
         )
+
+    def _step_shared(self, index: int, gradient: Tensor, rate: float, decay: float, damping: float) -> None:
+        """Take a step of AdamW whose second moment is averaged along the parameter's shared axes."""
+        parameter = self._parameters[index]
+        mean_square = gradient.square().mean(dim=self._shared[index], keepdim=True)
+        if index not in self.state:
+            zeros = {"exp_avg": torch.zeros_like(parameter), "exp_avg_sq": torch.zeros_like(mean_square)}
+            self.state[index] = {"step": torch.tensor(0.0), **zeros}
+        state = self.state[index]
+        steps = state["step"].add_(1).item()
+        first_moment = state["exp_avg"].lerp_(gradient, 1 - _BETA_1)
+        second_moment = state["exp_avg_sq"].lerp_(mean_square, 1 - _BETA_2)
+        denominator = second_moment.sqrt() / math.sqrt(1 - _BETA_2**steps) + (_EPS + damping)
+        parameter.mul_(1 - rate * decay)
+        parameter.addcdiv_(first_moment, denominator, value=-rate / (1 - _BETA_1**steps))
 
 
 def _suits_fused_kernel(tensor: Tensor) -> bool:

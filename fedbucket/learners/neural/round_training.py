@@ -44,6 +44,7 @@ from fedbucket.learners.neural.privacy.private_training import (
     private_rows,
     train_privately,
 )
+from fedbucket.learners.neural.shared_moments import choose_shared
 from fedbucket.learners.neural.target_scale import adapt_output_layer
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.training import derive_seed, fit, seed_secretly
@@ -231,6 +232,7 @@ class RoundTrainer:
         train_settings = settings.train.for_round(assignment.round, settings.rounds)
         train_settings = limit_micro_batch(train_settings, self._client.micro_batch)
         device = self._client.device
+        shared = choose_shared(task, module, dataset, device) if _may_share_moments(assignment) else None
         factors, undecayed = _choose_rate_factors(task, module, dataset, assignment, device, seed)
         exact_weights: dict[str, Tensor] = {}
         fit(
@@ -247,6 +249,7 @@ class RoundTrainer:
             damping=choose_damping(settings, assignment.round),
             undecayed=undecayed,
             exact_weights=exact_weights,
+            shared=shared,
         )
         return exact_weights
 
@@ -298,6 +301,14 @@ def _read_rate_factors(module: Module, assignment: Assignment) -> list[float] | 
         return None
     default = assignment.settings.train.learning_rate
     return [chosen.rates.get(name, default) / default for name, _ in module.named_parameters()]
+
+
+def _may_share_moments(assignment: Assignment) -> bool:
+    """Return whether `train.shared_moments` applies to the study's model, as the coordinator found in model 0."""
+    if not (chooses_local_rates(assignment.settings) and assignment.settings.train.shared_moments):
+        return False
+    chosen = read_tensor_rates(layout.layout_of(assignment.model).metadata)
+    return chosen is not None and chosen.shared_moments
 
 
 def _check_private_device(device: str) -> None:

@@ -20,7 +20,7 @@ from fedbucket.learners.neural.data.collation import compute_loss, load_batches,
 from fedbucket.learners.neural.generators import TWISTER_WORDS, seed_numpy_and_python
 from fedbucket.learners.neural.metrics.evaluation import evaluate as evaluate
 from fedbucket.learners.neural.metrics.evaluation import predictions as predictions
-from fedbucket.learners.neural.optimizer import LocalOptimizer
+from fedbucket.learners.neural.optimizer import LocalOptimizer, SharedAxes
 from fedbucket.learners.neural.per_example.row_loading import lazy_rows as lazy_rows
 from fedbucket.learners.neural.per_example.row_loading import stack_examples as stack_examples
 from fedbucket.learners.neural.per_example.supported_layers import start_training
@@ -47,6 +47,7 @@ def fit(
     damping: float = 0.0,
     undecayed: Sequence[int] = (),
     exact_weights: dict[str, torch.Tensor] | None = None,
+    shared: SharedAxes | None = None,
 ) -> list[float]:
     """Train `module` in place by mini-batch gradient descent; return the mean loss of each epoch.
 
@@ -59,7 +60,7 @@ def fit(
         checkpointer: stores the checkpoints. Resumed training gives bit-identical weights, and does not reload finished
             batches.
         private: whether the study uses differential privacy. If so, frozen batch normalisation keeps its statistics.
-        rate_factors, damping, undecayed: as in `LocalOptimizer`, for `module.parameters()`.
+        rate_factors, damping, undecayed, shared: as in `LocalOptimizer`, for `module.parameters()`.
         exact_weights: receives each parameter after training, in float32 if the module rounds it to 16 bits.
 
     Raises:
@@ -80,6 +81,7 @@ def fit(
         rate_factors,
         damping,
         undecayed,
+        shared=shared,
     )
 
     tensors = tensors_of_task(task, dataset)  # all inputs and targets, if they are two plain tensors in memory

@@ -129,6 +129,7 @@ class TaskKind(ModelKind):
         rates = read_tensor_rates(model.layout.metadata)
         if rates is not None and chooses_local_rates(self.settings):
             results["local_rates"] = group_rates(rates)
+            results["shared_moments"] = rates.shared_moments
         scales = read_scales(model)
         if scales:
             results["input_scales"] = mark_inherited(scales, open_model(store, self.settings.name, 0))
@@ -136,7 +137,8 @@ class TaskKind(ModelKind):
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         """Return a result with the methods text and any tuned clip norms. Metrics are recorded per round instead."""
-        methods = tuple(describe_training(self.settings, as_numbers(fields.get("local_rates"))))
+        local_rates = as_numbers(fields.get("local_rates"))
+        methods = tuple(describe_training(self.settings, local_rates, bool(fields.get("shared_moments"))))
         if "batch_norm" in fields:
             methods += (describe_treatments(fields["batch_norm"]),)
         details: tuple[Exhibit, ...] = _plot_clip_norms(as_numbers(fields.get("clip_norms")))

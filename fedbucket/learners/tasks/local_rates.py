@@ -22,6 +22,7 @@ _ADAPTER_FACTOR = 1.25  # also for a new head beside the adapter
 _PRETRAINED_FACTOR = 0.08
 # Fewer steps than these get no higher rate, which would be unstable.
 _MIN_FRESH_STEPS = 40
+_MIN_HEAD_STEPS = 160  # for an adapter that is trained together with a new head
 _MIN_PRETRAINED_STEPS = 400
 _DAMPED_SHARE = 0.25  # of the rounds
 _DAMPING = 1 / 3  # relative to the first rate
@@ -43,15 +44,18 @@ def choose_local_rates(settings: FederationSettings, trained: Weights) -> Tensor
     pretrained = find_pretrained({name: trained[name] for name in shapes})
     pretrained_shapes = [shapes[name] for name in pretrained]
     fresh_shapes = [shape for name, shape in shapes.items() if name not in pretrained]
+    has_adapter_and_head = bool(adapter_widths) and any(len(shape) > 1 for shape in fresh_shapes)
     fresh_shapes += [(width, width) for width in adapter_widths.values() if width]
 
     steps = _count_steps(settings)
     fresh_factor = _ADAPTER_FACTOR if adapter_widths else _FRESH_FACTOR
-    fresh_rate = _choose_rate(fresh_factor, fresh_shapes, max(_MIN_FRESH_STEPS, steps))
+    min_steps = _MIN_HEAD_STEPS if has_adapter_and_head else _MIN_FRESH_STEPS
+    fresh_rate = _choose_rate(fresh_factor, fresh_shapes, max(min_steps, steps))
     pretrained_rate = _choose_rate(_PRETRAINED_FACTOR, pretrained_shapes, max(_MIN_PRETRAINED_STEPS, steps))
     rates = {name: fresh_rate for name in trained if name not in pretrained}
     rates |= dict.fromkeys(pretrained, pretrained_rate)
-    return TensorRates(rates=rates, pretrained=tuple(pretrained))
+    shared_moments = settings.train.shared_moments and not pretrained and not adapter_widths
+    return TensorRates(rates=rates, pretrained=tuple(pretrained), shared_moments=shared_moments)
 
 
 def _choose_rate(factor: float, shapes: Sequence[tuple[int, ...]], steps: float) -> float:

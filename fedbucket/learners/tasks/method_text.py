@@ -25,11 +25,14 @@ _STRATEGIES = {
 }
 
 
-def describe_training(settings: FederationSettings, local_rates: Mapping[str, float] | None = None) -> Iterator[str]:
+def describe_training(
+    settings: FederationSettings, local_rates: Mapping[str, float] | None = None, shared_moments: bool = False
+) -> Iterator[str]:
     """Yield the sentences that describe the model, the rounds, local training, clipping and privacy.
 
     Args:
         local_rates: the rates that `train.auto_rates` has chosen, from `group_rates`.
+        shared_moments: whether `train.shared_moments` applied to the model.
     """
     table = settings.table
     train = settings.train
@@ -47,6 +50,11 @@ def describe_training(settings: FederationSettings, local_rates: Mapping[str, fl
     yield _describe_local_training(settings, local_rates)
     if not settings.is_external or train.has_script_epochs:
         yield from _describe_optimizer_options(train)
+        if shared_moments:
+            yield (
+                "If the model was a classifier with convolutions or several outputs, the weights of each convolution "
+                "and of the output layer shared Adam's second moment, at 1.5 times the rate."
+            )
         if local_rates:
             yield "In the last quarter of the rounds, a third of the first rate was added to Adam's denominator."
             yield "Any output layer for large numeric targets was centred, and its rate scaled by the mean error."

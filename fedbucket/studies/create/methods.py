@@ -74,6 +74,7 @@ _ADAMW = {
     "optimizer": "adamw",
     "learning_rate": DEFAULT_LOCAL_RATE,
     "auto_rates": True,
+    "shared_moments": True,
     "schedule": "linear",
     "weight_decay": 0.01,
 }

@@ -83,6 +83,11 @@ OPTIONAL: Sequence[OptionalFeature] = (
     ),
     OptionalFeature("self-tuning", (SELF_TUNING,), consequence=FIXED_CLIPPING_BIAS),
     OptionalFeature(
+        "the optimizer for sites with different classes",
+        ("train.shared_moments",),
+        consequence="A new classifier may then be less accurate at such sites.",
+    ),
+    OptionalFeature(
         "the learning rates that follow from the model",
         ("train.auto_rates",),
         consequence="All weights then have train.learning_rate, whose default can erase pretrained ones.",

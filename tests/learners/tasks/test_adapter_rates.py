@@ -10,7 +10,9 @@ from fedbucket.learners.tasks.local_rates import choose_local_rates
 RANDOM = np.random.default_rng(0)
 # 100 steps in all
 SETTINGS = SimpleNamespace(
-    rounds=10, train=SimpleNamespace(batch_size=10, local_epochs=1), client=[SimpleNamespace(examples=100)]
+    rounds=10,
+    train=SimpleNamespace(batch_size=10, local_epochs=1, shared_moments=True),
+    client=[SimpleNamespace(examples=100)],
 )
 
 
@@ -32,14 +34,16 @@ def find_rates(trained):
         pytest.param(
             {"a": draw(1, 625), "b": np.zeros((625, 1)), "c": draw(64, 625), "d": np.zeros((625, 64))}, id="two ranks"
         ),
-        pytest.param(
-            {"a": draw(8, 625), "b": np.zeros((625, 8)), "head.weight": draw(2, 625), "head.bias": np.zeros(2)},
-            id="with a head",
-        ),
     ],
 )
 def test_an_adapter_gets_the_rate_of_its_layers_width(trained):
     assert find_rates(trained) == {0.005}  # 1.25 / √(625 · 100)
+    assert not choose_local_rates(SETTINGS, trained).shared_moments
+
+
+def test_a_short_study_of_an_adapter_with_a_head_gets_the_rate_of_160_steps():
+    trained = {"a": draw(8, 625), "b": np.zeros((625, 8)), "head.weight": draw(2, 625), "head.bias": np.zeros(2)}
+    assert find_rates(trained) == {0.004}  # 1.25 / √(625 · 160)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,125 @@
+"""A new classifier shares AdamW's second moments. Regressions, trained models and earlier studies keep plain AdamW."""
+
+import copy
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import fedbucket
+from fedbucket.learners.neural.optimizer import LocalOptimizer
+from fedbucket.learners.neural.shared_moments import choose_shared
+from fedbucket.learners.neural.task import task_of
+from fedbucket.protocol.consortium.liveness import Liveness
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.settings.releases import required_version
+from fedbucket.studies.propose.older_parties import adapt_to_older_parties
+from tests.support.federations.connected import EXAMPLES, Federation
+
+FEDAVG = {"epsilon": None, "local_epochs": 1}
+INPUTS = torch.randn(6, 1, 8, generator=torch.Generator().manual_seed(0))
+LABELS = torch.arange(6) % 3
+ZEROS = torch.zeros(6, 3)  # its values suit classes and numbers alike
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*no differential privacy")
+
+
+def build_cnn(outputs=3):
+    return nn.Sequential(nn.Conv1d(1, 2, 3), nn.BatchNorm1d(2), nn.Flatten(), nn.Linear(12, 4), nn.Linear(4, outputs))
+
+
+def build_dense(outputs=3):
+    return nn.Sequential(nn.Flatten(), nn.Linear(8, 4), nn.ReLU(), nn.Linear(4, outputs))
+
+
+def find_shared_weights(model, targets, loss):
+    task = task_of({"model": lambda: model, "data": lambda _source, _split: None, "loss": loss}, version="1")
+    shared = choose_shared(task, model, TensorDataset(INPUTS, targets), "cpu")
+    names = [name for name, _ in model.named_parameters()]
+    return {names[index]: axes for index, axes in shared.items() if names[index].endswith("weight")}
+
+
+@pytest.mark.parametrize(
+    ("model", "targets", "loss", "expected"),
+    [
+        (build_cnn(), LABELS, nn.CrossEntropyLoss(), {"0.weight": (0, 1, 2), "4.weight": (0, 1)}),
+        (build_cnn(1), ZEROS[:, :1], nn.BCEWithLogitsLoss(), {"0.weight": (0, 1, 2), "4.weight": (0, 1)}),
+        (build_dense(), LABELS, nn.CrossEntropyLoss(), {"3.weight": (0, 1)}),
+        (nn.Sequential(nn.Flatten(), nn.Linear(8, 3)), LABELS, nn.CrossEntropyLoss(), {"1.weight": (0,)}),
+        (build_dense(1), ZEROS[:, :1], nn.BCEWithLogitsLoss(), {}),
+        (build_cnn(), ZEROS, nn.MSELoss(), {}),
+        (build_cnn(1), ZEROS[:, :1], nn.PoissonNLLLoss(), {}),
+    ],
+    ids=["cnn", "binary cnn", "dense", "linear", "dense risk", "regression", "counts"],
+)
+def test_only_classifiers_share(model, targets, loss, expected):
+    assert find_shared_weights(model, targets, loss) == expected
+
+
+def take_steps(gradients, **options):
+    weight = torch.ones(2, 2, dtype=torch.float64, requires_grad=True)
+    optimizer = LocalOptimizer([weight], "adamw", **options)
+    for gradient in gradients:
+        weight.grad = torch.tensor(gradient, dtype=torch.float64)
+        optimizer.step()
+    return weight.detach().numpy() - 1
+
+
+def test_small_gradients_stay_small():
+    step = take_steps([[[2.0, 0.0], [2e-4, 0.0]]], learning_rate=0.1, shared={0: (0, 1)})
+    assert step[:, 0] == pytest.approx([-0.3, -3e-5], rel=1e-4)  # 1.5 · 0.1 · gradient / its root mean square of 1
+
+
+def test_with_gradients_of_equal_size_the_steps_are_those_of_adamw():
+    gradients = [[[size, -size], [size, size]] for size in (1.0, -0.2, 3.0)]
+    options = {"weight_decay": 0.3, "damping": 0.5}
+    shared = take_steps(gradients, learning_rate=0.1, shared={0: (0, 1)}, **options)
+    assert shared == pytest.approx(take_steps(gradients, learning_rate=0.15, **options))
+
+
+def measure_step_ratio(folder, model, change=None, **options):
+    """Return the shortest over the longest step of the output layer, in a round of one step on the same examples."""
+    file = fedbucket.new_from_model(folder / "loop", model, EXAMPLES, rounds=100, **FEDAVG, **options)
+    if change:
+        change(file)
+    federation = Federation(folder)
+    federation.answer_round(lambda _, round_: round_.train(copy.deepcopy(model), (INPUTS, LABELS)))
+    steps = abs(federation.model(1)["3.weight"] - model[3].weight.detach().numpy())
+    return steps.min() / steps.max()
+
+
+def build_smooth_classifier(is_trained=False):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Flatten(), nn.Sequential(nn.Linear(8, 32), nn.Linear(32, 32)), nn.Tanh(), nn.Linear(32, 3))
+    if is_trained:
+        model[1][1].weight.data += 0.5 * torch.randn(32, 1) @ torch.randn(1, 32)
+    return model
+
+
+def test_a_new_study_shares(tmp_path):
+    assert measure_step_ratio(tmp_path, build_smooth_classifier()) < 0.1
+
+
+def test_a_chosen_rate_keeps_adamw(tmp_path):
+    assert measure_step_ratio(tmp_path, build_smooth_classifier(), learning_rate=0.0025) > 0.9
+
+
+def test_a_pretrained_model_keeps_adamw(tmp_path):
+    assert measure_step_ratio(tmp_path, build_smooth_classifier(is_trained=True)) > 0.9
+
+
+def test_a_study_without_the_setting_keeps_adamw(tmp_path):
+    def remove_setting(file):
+        file.write_text(file.read_text().replace("shared_moments = true", ""))
+
+    assert measure_step_ratio(tmp_path, build_smooth_classifier(), remove_setting) > 0.9
+
+
+def test_an_older_party_costs_only_the_sharing(tmp_path):
+    settings = read_federation(fedbucket.new_from_model(tmp_path / "loop", build_dense(), EXAMPLES, **FEDAVG))
+    liveness = Liveness(required_version(settings), parent=SimpleNamespace(version="0.9.0"), members={})
+    reduced, (notice,) = adapt_to_older_parties(settings, liveness, ())
+    assert reduced.train == settings.train.model_copy(update={"shared_moments": False})
+    assert "different classes" in notice.line
