@@ -185,7 +185,7 @@ def _class_shares(classes: int, client: int) -> NDArray[np.float64]:
 
 # The settings under differential privacy for the default task, and for a user's own script.
 PRIVATE_WITHOUT_TEMPLATE = PrivateSettings(rounds=10, learning_rate=1.0, sampling_probability=0.25, scale=5)
-_ADAM = {"optimizer": '"adam"', "local_epochs": "2", "batch_size": "32"}
+_ADAM = {"optimizer": '"adam"', "local_epochs": "2", "batch_size": "16"}
 TEMPLATES: Mapping[str, TaskTemplate] = {
     "image": TaskTemplate(
         task="image_task.py",
@@ -222,7 +222,7 @@ TEMPLATES: Mapping[str, TaskTemplate] = {
         suffix="csv",
         make=make_numbers,
         rounds=10,
-        train={"learning_rate": "0.01"},
+        train={"learning_rate": "0.01", "batch_size": "16"},
         needs="pip install scikit-learn",
         extra="sklearn",
     ),

@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 
 from fedbucket.client.privacy.noise_level import describe_site_noise
 from fedbucket.learners.tasks.embeddings import warn_of_large_embeddings
+from fedbucket.learners.tasks.few_steps import warn_of_few_steps
 from fedbucket.learners.tasks.local_rates import choose_local_rates, chooses_local_rates, describe_rates, group_rates
 from fedbucket.learners.tasks.normalisation import count_treatments, describe_treatments
 from fedbucket.learners.tasks.pretrained import find_pretrained, note_pretrained, warn_of_erasing_rate
@@ -84,7 +85,7 @@ def list_script_notices(settings: FederationSettings, weights: Weights, classes:
         classes: the number of classes, if the model is known to be a classifier.
     """
     if settings.train.exact_updates is not None:
-        return [*_warn_of_unequal_sites(settings), *_note_pretrained(settings, weights)]
+        return [*warn_of_few_steps(settings), *_warn_of_unequal_sites(settings), *_note_pretrained(settings, weights)]
     if not settings.uses_dp:
         return []
     dimension = count_noised_weights(settings, layout.layout_of(layout.dump(weights, {})))

@@ -13,6 +13,8 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.scores import is_error
 from fedbucket.learners.sums.plans import describe_plan
 from fedbucket.learners.tasks.embeddings import warn_of_large_embeddings
+from fedbucket.learners.tasks.few_steps import warn_of_few_steps
+from fedbucket.learners.tasks.local_rates import chooses_local_rates
 from fedbucket.learners.tasks.pretrained import list_pretrained_notes, warn_of_erasing_rate
 from fedbucket.learners.tasks.tensor_roles import count_noised_weights, list_untrained
 from fedbucket.learners.tasks.training_plan import add_training_plan, select_trained
@@ -32,6 +34,7 @@ from fedbucket.protocol.scales import STANDARDIZE_VERSION, list_standardize_laye
 from fedbucket.protocol.settings import FederationSettings, differences
 from fedbucket.protocol.settings.releases import parse_version, required_version
 from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.tuning_record import RATES
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import open_weights
 
@@ -93,7 +96,7 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
 
 
 def list_start_warnings(settings: FederationSettings, model: bytes) -> list[Notice]:
-    """Return the warnings about a study's noise, early stopping and embeddings, given its initial model.
+    """Return the warnings about a study's noise, length, early stopping and embeddings, given its initial model.
 
     Raises:
         PrivacyError: the sites would refuse the clip norm.
@@ -105,6 +108,9 @@ def list_start_warnings(settings: FederationSettings, model: bytes) -> list[Noti
         notices += warn_of_large_embeddings(settings, layout.load(model))
     if not settings.uses_sums:
         metadata = layout.layout_of(model).metadata
+        has_own_loop = chooses_local_rates(settings) and RATES not in metadata  # the task's train() takes the steps
+        if not has_own_loop:
+            notices += warn_of_few_steps(settings)
         notices += list_pretrained_notes(metadata)
         notices += warn_of_erasing_rate(settings, select_trained(settings, layout.load(model), metadata))
     return notices

@@ -1,0 +1,48 @@
+"""A FedAvg study warns if a site takes under a hundred steps."""
+
+import pytest
+import torch
+from torch import nn
+
+import fedbucket
+from tests.support.federations.connected import run_successfully
+
+WARNING = "Training may be too short"
+FEDAVG = {"epsilon": None, "local_epochs": 1}
+
+
+@pytest.mark.parametrize(
+    ("options", "steps"),
+    [
+        (FEDAVG, 20),
+        (FEDAVG | {"batch_size": 3}, 80),
+        (FEDAVG | {"batch_size": 2}, None),
+        (FEDAVG | {"local_epochs": 5}, None),
+        (FEDAVG | {"rounds": 99}, 99),
+        (FEDAVG | {"rounds": 100}, None),
+        ({"epsilon": None, "rounds": 20}, None),
+        ({"epsilon": 4, "rounds": 20}, None),
+    ],
+)
+def test_a_new_study_counts_the_steps_of_its_smallest_site(tmp_path, capsys, options, steps):
+    fedbucket.new_from_model(tmp_path / "scans", nn.Linear(3, 1), {"north": 500, "south": 12}, **options)
+    printed = " ".join(capsys.readouterr().err.split())
+    assert (WARNING in printed) == (steps is not None)
+    assert (f"south takes only {steps} gradient steps" in printed) == (steps is not None)
+
+
+@pytest.mark.lengthy
+def test_a_rehearsal_warns_once_and_names_the_remedies():
+    inputs = torch.randn(24, 3, generator=torch.Generator().manual_seed(0))
+    with pytest.warns(fedbucket.StudyWarning) as caught:
+        fedbucket.simulate(nn.Linear(3, 1), (inputs, inputs[:, :1]), nn.MSELoss(), sites=2, baselines=False, **FEDAVG)
+    (message,) = [str(warning.message) for warning in caught if WARNING in str(warning.message)]
+    assert all(name in message for name in ("batch_size", "local_epochs", "rounds"))
+
+
+@pytest.mark.parametrize(
+    ("options", "warns"),
+    [((), False), (("--template", "image"), False), (("--template", "sklearn"), False), (("--rounds", 5), True)],
+)
+def test_a_new_task_warns_only_if_it_is_short(tmp_path, options, warns):
+    assert (WARNING in run_successfully("new", tmp_path / "study", *options)) == warns
