@@ -1,9 +1,10 @@
 """Compare FedAvg's default rate for a LoRA adapter with four fixed rates, on real pretrained models.
 
-    python -m benchmarks.training.adapter_rates gpt2 bert t5
+    python -m benchmarks.training.adapter_rates gpt2 bert t5 dinov2 --runs 3
 
 Two sites train through `fedbucket.simulate`, on the opinions that `make lora-text` downloads (Hutto and Gilbert, 2014).
-A gain is the fall of the loss on other texts. The default was chosen on gpt2 and bert.
+dinov2 needs the images of `make pretrained`. A gain is the fall of the loss on other examples.
+The default was chosen on gpt2 and bert.
 """
 
 import argparse
@@ -13,6 +14,7 @@ import random
 import tarfile
 import zipfile
 from collections.abc import Callable, Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -64,7 +66,6 @@ def _load(name: str, head: str, task_type: str, rank: int) -> tuple[Any, Any]:
     import transformers
 
     library: Any = transformers
-    torch.manual_seed(0)
     base = getattr(library, f"AutoModelFor{head}").from_pretrained(name)
     model = peft.get_peft_model(base, peft.LoraConfig(r=rank, task_type=task_type))
     return model, library.AutoTokenizer.from_pretrained(name)
@@ -99,7 +100,25 @@ def build_t5() -> Job:
     return Job(model, examples, site_size=128, rounds=5)
 
 
-JOBS: dict[str, Callable[[], Job]] = {"gpt2": build_gpt2, "bert": build_bert, "t5": build_t5}
+def build_dinov2() -> Job:
+    """Classify garments with the first four layers of a vision transformer, and a new head."""
+    import peft
+    import transformers
+
+    from examples.pretrained import read_fashion  # needs Pillow
+
+    library: Any = transformers
+    options = {"num_hidden_layers": 4, "num_labels": 10, "out_features": None, "out_indices": None}
+    base = library.AutoModelForImageClassification.from_pretrained("facebook/dinov2-small", **options)
+    adapter = peft.LoraConfig(r=8, target_modules=["q_proj", "v_proj"], modules_to_save=["classifier"])
+    pixels, labels = read_fashion("t10k", 1024)
+    images = (torch.tensor(pixels)[:, None].expand(-1, 3, -1, -1) / 255 - 0.29) / 0.35
+    pairs = zip(images, torch.tensor(labels), strict=True)
+    examples = [{"pixel_values": image, "labels": label} for image, label in pairs]
+    return Job(peft.get_peft_model(base, adapter), examples, site_size=256, rounds=6)
+
+
+JOBS: dict[str, Callable[[], Job]] = {"gpt2": build_gpt2, "bert": build_bert, "t5": build_t5, "dinov2": build_dinov2}
 
 
 @torch.no_grad()
@@ -120,10 +139,14 @@ def measure_gain(job: Job, rate: float | None) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("jobs", nargs="+", choices=JOBS)
-    for name in parser.parse_args().jobs:
+    parser.add_argument("--runs", type=int, default=1, help="each with another initial adapter")
+    arguments = parser.parse_args()
+    for name, seed in product(arguments.jobs, range(arguments.runs)):
+        torch.manual_seed(seed)
         job = JOBS[name]()
         for rate in (None, *RATES):
-            print(json.dumps({"job": name, "rate": rate or "default", "gain": measure_gain(job, rate)}), flush=True)
+            row = {"job": name, "run": seed, "rate": rate or "default", "gain": measure_gain(job, rate)}
+            print(json.dumps(row), flush=True)
 
 
 if __name__ == "__main__":

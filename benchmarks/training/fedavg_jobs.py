@@ -1,4 +1,4 @@
-"""The jobs of `fedavg`, each with sites that differ: a pretrained BERT, a U-Net and a Cox network."""
+"""The jobs of `fedavg`, each with sites that differ: a pretrained BERT, a U-Net, a Cox network and classifiers."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,6 +12,7 @@ from torch.nn import functional
 
 import fedbucket
 from benchmarks.training.fine_tuning import Classifier, load_opinions
+from benchmarks.training.skewed_jobs import SKEWED_JOBS, divide_by_class
 from examples.pretrained import read_fashion
 from fedbucket.learners.evaluation.concordance import count_concordant
 
@@ -24,7 +25,7 @@ _TOPS = (0, 2, 4, 6)  # the classes of Fashion-MNIST that are segmented
 
 @dataclass(frozen=True)
 class Job:
-    """The data, the model's builder, its loss, score(output, target), and the rates that Flower tries."""
+    """The data, the model's builder, its loss, score(output, target), and Flower's rates and optimizer."""
 
     sites: dict[str, Rows]
     test: Rows
@@ -32,10 +33,15 @@ class Job:
     loss: Callable[[Tensor, Tensor], Tensor]
     score: Callable[[Tensor, Tensor], float]
     rates: tuple[float, ...] = (1e-3, 3e-3, 1e-2)
+    uses_sgd: bool = False
 
 
-def load_job(name: str, survival: Path | None) -> Job:
-    """Return the job "bert", "unet" or "cox"; the last needs the folder `survival`."""
+def load_job(name: str, survival: Path | None, seed: int = 0) -> Job:
+    """Return a job. "cox" needs the folder `survival`, and `seed` divides the classes of a skewed job."""
+    if name in SKEWED_JOBS:
+        read, build = SKEWED_JOBS[name]
+        sites, test = divide_by_class(read(), seed)
+        return Job(sites, test, build, nn.CrossEntropyLoss(), _score_accuracy, rates=(0.01, 0.03, 0.1), uses_sgd=True)
     if name == "bert":
         return Job(*load_opinions(), Classifier, nn.CrossEntropyLoss(), _score_accuracy, rates=(3e-5, 1e-4, 3e-4))
     if name == "unet":

@@ -1,10 +1,12 @@
 """Train a job of `fedavg` with Flower's FedAvg strategy, in Flower's environment. Prints JSON.
 
-The clients run in this process, with AdamW at a constant rate. The first run's test score chooses among three rates.
+The clients run in this process, at a constant rate. They use AdamW or, in the skewed jobs, SGD with momentum. The mean
+test score of all runs chooses among three rates.
 """
 
 import json
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import click
@@ -41,7 +43,12 @@ def _load(model: nn.Module, parameters: Any) -> nn.Module:
 
 def _train_epoch(job: Job, model: nn.Module, rows: Rows, rate: float) -> Any:
     inputs, targets = rows
-    optimizer = torch.optim.AdamW(model.train().parameters(), rate, fused=True)
+    parameters = model.train().parameters()
+    optimizer: torch.optim.Optimizer
+    if job.uses_sgd:
+        optimizer = torch.optim.SGD(parameters, rate, momentum=0.9, fused=True)
+    else:
+        optimizer = torch.optim.AdamW(parameters, rate, fused=True)
     for batch in torch.split(torch.randperm(len(targets)), _BATCH_SIZE):
         optimizer.zero_grad()
         torch.autograd.backward(job.loss(model(inputs[batch]), targets[batch]))
@@ -67,11 +74,12 @@ def _score_run(job: Job, rate: float, seed: int) -> float:
 @click.argument("runs", type=int)
 @click.argument("survival", type=click.Path(path_type=Path), required=False)
 def main(name: str, runs: int, survival: Path | None) -> None:
-    job = load_job(name, survival)
-    first_scores = {rate: _score_run(job, rate, seed=0) for rate in job.rates}
-    rate = max(first_scores, key=first_scores.__getitem__)
-    scores = [first_scores[rate], *(_score_run(job, rate, seed) for seed in range(1, runs))]
-    print(json.dumps({"first_run_by_rate": first_scores, "rate": rate, "mean": sum(scores) / runs}))
+    jobs = [load_job(name, survival, seed) for seed in range(runs)]
+    means = {}
+    for rate in jobs[0].rates:
+        means[rate] = fmean(_score_run(job, rate, seed) for seed, job in enumerate(jobs))
+    best_rate = max(means, key=means.__getitem__)
+    print(json.dumps({"mean_by_rate": means, "rate": best_rate, "mean": means[best_rate]}))
 
 
 if __name__ == "__main__":
