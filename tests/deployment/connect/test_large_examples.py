@@ -1,5 +1,7 @@
 """One large example does not stop a private site, and changes no other example's gradient."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
@@ -12,7 +14,7 @@ from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChoo
 from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import task_of
-from fedbucket.protocol.errors import UnsupportedModel
+from fedbucket.protocol.errors import FedbucketError, UnsupportedModel
 from tests.support.federations.connected import Federation, poll
 from tests.support.federations.one_site import PrivateSite
 
@@ -84,6 +86,19 @@ def test_the_preflight_accepts_a_huge_first_example(site):
     assert any(TOO_LARGE in note for note in notes)
 
 
+@pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
+@pytest.mark.parametrize("has_others", [True, False])
+def test_no_check_passes_a_huge_example_through_the_model(has_others):
+    """A rehearsal runs the preflight, the comparison with the global model and the measurement of gradient norms."""
+    widths = set()
+    model = build()
+    model[0].register_forward_hook(lambda _, inputs, output: widths.add(output.shape[-1]))
+    examples = [(torch.rand(3, 400, 400), 1), *(SMALL if has_others else [])]  # its layer's output has 10 MB
+    with nullcontext() if has_others else pytest.raises(FedbucketError, match="no example fits"):
+        fedbucket.simulate(model, {"north": examples}, nn.CrossEntropyLoss(), epsilon=4, rounds=2, baselines=False)
+    assert widths == ({8} if has_others else set())
+
+
 class Attention(nn.Linear):
     """Compares all pairs of its input's vectors, and records for how many vectors it has done so."""
 
@@ -103,6 +118,14 @@ def test_the_trial_ends_before_an_operation_that_cannot_fit():
     assert chooser.fits((torch.ones(1, 100, 1), torch.ones(1)))
     assert not chooser.fits((torch.ones(1, 200_000, 1), torch.ones(1)))  # its scores would take 160 GB
     assert compared == [100]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's compiler imports deprecated parts of torch
+def test_a_compiled_model_is_measured():
+    model = torch.compile(build(), backend="eager", fullgraph=True)
+    chooser = PathChooser(GeneralPath(model, nn.functional.cross_entropy), OwnModel())
+    assert chooser.fits((SMALL[0][0][None], torch.tensor([1])))
+    assert not chooser.fits((HUGE[0][None], torch.tensor([1])))
 
 
 def test_a_noised_accuracy_counts_a_huge_example_as_wrong(caplog):

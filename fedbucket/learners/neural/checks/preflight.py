@@ -161,9 +161,11 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 
     if sum_rows.lazy.singles:  # some rows were computed one at a time, on the general path
         row_count = min(_REORDERED_ROWS, len(sample))
-        rows = [sum_rows.rows.load(index) for index in range(row_count)]
+        general = GeneralPath(module, task.loss, own_model.load_base)
+        fitting_rows = sum_rows.rows.without_large_rows(PathChooser(general, own_model))
         with task.blamed("training"):
-            if depends_on_order(GeneralPath(module, task.loss, own_model.load_base), rows):
+            rows = [fitting_rows.load(index) for index in range(row_count)]
+            if depends_on_order(general, rows):
                 raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
 
     # If rows have a gradient together but not singly, the loss compares rows. Private training cannot learn from it.

@@ -5,8 +5,9 @@ the example is known not to fit. It is compared with the machine's total memory.
 depend on other examples, so they must not decide.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -60,10 +61,18 @@ class MemoryMeter(TorchFunctionMode):
         """The example itself, what a backward pass needs of it, and room to work on the largest tensor."""
         return self._kept_bytes + _COPIES * self._largest_bytes
 
+    @contextmanager
+    def measure(self) -> Iterator[None]:
+        """Count the results of torch's operations, and raise MemoryError once they do not fit."""
+        may_be_compiled = "torch._dynamo" in sys.modules  # `set_stance` would import it, which takes seconds
+        stance = torch.compiler.set_stance("force_eager") if may_be_compiled else nullcontext()
+        with stance, self:  # the compiler cannot trace the meter
+            yield
+
     def run(self, loss: Loss | None, inputs: Any, targets: Any) -> bool:
         """Run the forward pass of a gradient or, without a loss, that of a prediction. Return True, or raise."""
         saved_tensors = torch.autograd.graph.saved_tensors_hooks(self._count_saved, lambda nothing: nothing)
-        with torch.set_grad_enabled(loss is not None), saved_tensors, self, ValueCheck():
+        with torch.set_grad_enabled(loss is not None), saved_tensors, self.measure(), ValueCheck():
             output = call_model(self._model, inputs)
             if loss is not None:
                 loss(output, targets)

@@ -13,6 +13,7 @@ from fedbucket.learners.neural.data.classes import align_classes, predicts_next_
 from fedbucket.learners.neural.data.collation import Batch
 from fedbucket.learners.neural.data.structures import call_model, to_device
 from fedbucket.learners.neural.metrics.risks import find_scores, with_scores
+from fedbucket.learners.neural.per_example.example_memory import MemoryMeter, count_bytes, count_usable_bytes
 from fedbucket.learners.neural.per_example.layer_inputs import to_values
 from fedbucket.learners.neural.per_example.non_raising import ValueCheck
 from fedbucket.learners.neural.preparation.sampling import thin_positions
@@ -64,12 +65,15 @@ class PredictionReader:
         self._task = task
         self._module = module.to(device).eval()
         self._device = device
+        self._usable_bytes = count_usable_bytes(torch.device(device))
         self.form: Form | None = None
 
     @torch.no_grad()
     def __call__(self, batch: Batch) -> Predictions | None:
         """Return a batch's predictions; None for any other kind of model."""
-        with ValueCheck():  # an invalid index would leave a GPU unusable for training
+        # The meter raises MemoryError for a batch that cannot fit, before the system would end the process.
+        meter = MemoryMeter(self._module, self._usable_bytes, count_bytes(batch.inputs))
+        with meter.measure(), ValueCheck():  # an invalid index would leave a GPU unusable for training
             output = call_model(self._module, to_device(batch.inputs, self._device))
             targets = to_device(batch.targets, self._device)
             if self.form is None:

@@ -37,7 +37,7 @@ def measure_gradient_norms(
 ) -> list[float]:
     """Return each example's L2 gradient norm over all trained weights, for up to `max_examples` random examples.
 
-    The norm is NaN if the model or the loss raises an error for that example.
+    The norm is NaN if the model or the loss raises an error for that example, or if it does not fit into memory.
     """
     start_training(module.to(device), private=True)  # only sets the training mode
     generator = torch.Generator().manual_seed(0)
@@ -55,7 +55,8 @@ def measure_gradient_norms(
                 return _measure_in_batches(general_path, sample, micro_batch or _BATCH_SIZE, load_base)
         for index in order[:max_examples].tolist():
             seed = str(index).encode()  # for random layers, such as dropout
-            gradient = general_path.run(general_path.differentiate, rows.load(index), key=seed)
+            row = chooser.drop_if_too_large(rows.load(index))
+            gradient = general_path.run(general_path.differentiate, row, key=seed)
             norms.append(measure_norm(gradient))
     return norms
 
