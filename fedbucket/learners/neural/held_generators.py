@@ -19,7 +19,7 @@ from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.neural.data.object_graph import PLAIN_TYPES, list_slots
 from fedbucket.learners.neural.generators import GENERATORS, seed_each
 
-_LEAVES = frozenset({*PLAIN_TYPES, Tensor, ModuleType})
+_LEAVES = frozenset({*PLAIN_TYPES, *np.sctypeDict.values(), Tensor, ModuleType})
 _LIBRARY_FOLDERS = (*(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")), "<frozen ")
 _FUNCTIONS = ("loss", "collate", "scores")  # a task's functions that see single examples
 _KEY_UNIFORMS = 5  # each has 53 random bits
@@ -60,11 +60,14 @@ def find_generators(*roots: Any) -> list[Any]:
 
 def _list_references(value: Any, kind: type) -> Iterable[Any]:
     if kind is tuple or kind is list:
-        return list(value)
+        has_only_leaves = _LEAVES.issuperset(map(type, value))  # much faster than visiting each token of a text
+        return [] if has_only_leaves else list(value)
     if kind is FunctionType:
         return _list_variables(value)
     if kind is MethodType:
         return [value.__self__, value.__func__]
+    if kind is property:
+        return [value.fget]
     if kind is BuiltinMethodType:
         return [value.__self__]
     if issubclass(kind, staticmethod | classmethod):

@@ -58,6 +58,8 @@ HOLDERS = {
     "a long list": lambda generator: ConcatDataset([*[[0]] * 500, [generator]]),
     "a slot": Slotted,
     "a base class": lambda generator: type("Child", (type("Base", (), {"R": generator}),), {})(),
+    "a property": lambda generator: type("Holder", (), {"draw": property(lambda _: generator.random())})(),
+    "a list of numbers": lambda generator: [1, np.float32(2), generator],
     "a closure": lambda generator: lambda: generator.random(),
     "a default": lambda generator: lambda held=generator: held,
     "a bound method": lambda generator: {"draw": partial(generator.normal, 0)},
