@@ -207,6 +207,16 @@ def test_limits_cannot_choose_which_labelled_cells_count(tmp_path):
     assert not any(judge(high, file) for high in list_edges(judge, 11, 70) for file in files)
 
 
+@pytest.mark.lengthy
+@pytest.mark.parametrize("added", [[], [250]])
+def test_one_value_does_not_make_an_equal_label_count(tmp_path, added):
+    """The label "250" is no stray, whereas the one unlabelled value 250 is."""
+    wards = [*[1] * 30, *added]
+    frame = pd.DataFrame({"ward": wards, "y": np.arange(len(wards)) % 2}, dtype=float)
+    pyreadstat.write_sav(frame, tmp_path / "rows.sav", variable_value_labels={"ward": {1: "250"}})
+    assert not is_refused(tmp_path / "rows.sav", schema({"ward": category("a", "b")}))
+
+
 @pytest.mark.parametrize("date_format", ["1%H", "%j", "1%S"])
 def test_a_date_format_cannot_select_the_cells_that_count(tmp_path, date_format):
     """The formats read 24, 41 and 41 of the 82 cells, so that one more unreadable cell can be the majority."""
