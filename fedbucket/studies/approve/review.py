@@ -25,8 +25,10 @@ from fedbucket.client.consortium.budgets import (
 )
 from fedbucket.client.consortium.deciding import record_approval, record_table_change
 from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.other_units import describe_other_units, list_other_units
 from fedbucket.client.consortium.uncharged import describe_uncharged
-from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.ledger.entries import Entries
+from fedbucket.client.ledger.ledger import Ledger, read_chains
 from fedbucket.client.table_choice import describe_other_person, select_table
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import Origin
@@ -53,6 +55,7 @@ class Payment:
     Attributes:
         is_other: whether it is a separate ledger, because the study's privacy unit differs from client.toml's budget.
         is_new: whether the ledger does not exist yet, so that the approval would create it.
+        caveat: the studies that a new ledger per person leaves out. An existing ledger's `Balance` names them.
     """
 
     dataset: str
@@ -60,6 +63,7 @@ class Payment:
     cost: Cost
     is_other: bool
     is_new: bool
+    caveat: str | None = None
 
 
 @dataclass(frozen=True)
@@ -291,7 +295,11 @@ def _plan_payment(
     is_new = dataset not in grants and not any(member.state.list(keys.ledger(dataset)))
     ledger = None if is_new else Ledger(member.state, dataset)
     cost = estimate_cost(ledger, budget, member.id, settings)
-    return Payment(dataset, budget, cost, is_other_unit, is_new)
+    caveat = None
+    if is_new and budget.unit == "person":
+        chains = read_chains(member.state, Entries(member.state))
+        caveat = describe_other_units(list_other_units(chains, dataset, member.client.settings))
+    return Payment(dataset, budget, cost, is_other_unit, is_new, caveat)
 
 
 def _check_terms(

@@ -239,6 +239,8 @@ def _describe_cost(review: Review, payment: Payment, guarantee_text: str) -> Sum
         if balance.dataset == payment.dataset:
             ledger_title = balance.title
             notes += tuple(_list_caveats(balance))
+    if payment.caveat:
+        notes += (f"{capitalize_first(payment.caveat)}.",)
     budget = "the budget"
     # `is_other`: a separate ledger pays, because the study's privacy unit differs from that of client.toml's budget.
     needs_ledger_name = payment.is_other or len(review.balances) > 1 or review.settings.is_external

@@ -93,6 +93,8 @@ def describe_budget(review: Review) -> Iterator[str]:
             f"The {adjective} ledger {payment.dataset!r} pays. The ε of different units "
             "cannot be added up, although they may concern the same people."
         )
+    if payment.caveat:
+        yield f"{capitalize_first(payment.caveat)}."
     if review.has_finished:
         return
     if review.total is not None:

@@ -9,6 +9,9 @@ from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.ledger import Ledger, read_chains
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.settings import ClientSettings
+from fedbucket.studies.approve.review import review_study
+from fedbucket.studies.approve.review_summary import summarize_review
+from fedbucket.studies.approve.review_text import describe_budget
 from fedbucket.studies.monitor.overview import read_details
 from fedbucket.studies.monitor.spending import sum_spending
 from tests.support.settings import PRIVATE, federation_settings
@@ -33,6 +36,7 @@ def grove(tmp_path_factory):
     grove.step(4)
     grove.persons = grove.start("persons", privacy=PRIVACY | {"unit": "person"}, table=TABLE | {"person": "mrn"})
     assert grove.approve("alder", "--study", "persons", "--other-budget", 9).exit_code == 0
+    grove.sweep("birch")
     return grove
 
 
@@ -46,6 +50,12 @@ class TestLedgerPerPerson:
         page = visitor.text(visitor.ConsoleUser(grove.file("alder")).overview())
         assert CAVEAT in page
         assert "left (not counting grove.rows)" in page
+
+    def test_the_review_that_opens_the_ledger_names_it(self, grove):
+        review = review_study(grove.member("birch"), grove.persons, checks=None, other_epsilon=9)
+        assert review.payment.is_new
+        assert CAVEAT in str(summarize_review(review))
+        assert CAVEAT in " ".join(describe_budget(review))
 
     def test_only_that_ledger_has_the_caveat(self, grove):
         first = read_json("privacy", "ledger", grove.file("alder"))
