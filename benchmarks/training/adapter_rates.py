@@ -4,7 +4,7 @@
 
 Two sites train through `fedbucket.simulate`, on the opinions that `make lora-text` downloads (Hutto and Gilbert, 2014).
 dinov2 needs the images of `make pretrained`. A gain is the fall of the loss on other examples.
-The default was chosen on gpt2 and bert.
+The default was chosen on all but t5.
 """
 
 import argparse

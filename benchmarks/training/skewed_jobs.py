@@ -30,7 +30,7 @@ def divide_by_class(rows: Rows, seed: int) -> tuple[dict[str, Rows], Rows]:
     random = np.random.default_rng(seed)
     owners = np.zeros(len(labels), int)
     while np.bincount(owners, minlength=_SITES).min() < _MIN_EXAMPLES:
-        for label in labels.unique():
+        for label in sorted(set(labels.tolist())):
             members = np.flatnonzero(labels == label)
             owners[members] = random.choice(_SITES, len(members), p=random.dirichlet([_CONCENTRATION] * _SITES))
     sites = {f"site-{site}": (inputs[owners == site], labels[owners == site]) for site in range(_SITES)}

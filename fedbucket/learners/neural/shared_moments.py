@@ -41,7 +41,7 @@ def _choose_axes(module: nn.Module) -> dict[Tensor, tuple[int, ...]]:
     layers = nn.ModuleList([*convolutions, *linear_layers[-1:]])
     reads_raw_inputs = not convolutions and len(linear_layers) == 1  # their units may differ, so only the classes share
     embeddings = {layer.weight for layer in module.modules() if isinstance(layer, nn.Embedding)}  # they may be tied
-    axes = {}
+    axes: dict[Tensor, tuple[int, ...]] = {}
     for parameter in layers.parameters():
         if parameter not in embeddings and not parameter.is_complex():
             axes[parameter] = _CLASS_AXIS if reads_raw_inputs else tuple(range(parameter.ndim))
