@@ -16,7 +16,7 @@ from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_
 from fedbucket.protocol.privacy.statement import NO_PRIVACY, list_subjects
 from fedbucket.protocol.settings import Date, FederationSettings, Guarantee, Table
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
-from fedbucket.wording import join_first_few
+from fedbucket.wording import count, join_first_few
 
 SHEET_NAMES = 30  # the most names in one list that still let the sheet fit one page
 BRIEF_CODES = 3  # a short text gives the labels of this many codes, in this many columns
@@ -113,6 +113,8 @@ def describe_level_labels(table: Table, most_columns: int | None = None) -> Iter
     for name, column in labelled[:most_columns]:
         pairs = [f"{level} = {label!r}" for level, label in column.level_labels.items()]
         yield f"In {name!r}, {join_first_few(pairs, most_columns or SHEET_NAMES)}."
+    if most_columns is not None and len(labelled) > most_columns:
+        yield f"The full review has the labels of {count(len(labelled) - most_columns, 'more column')}."
 
 
 def _describe_privacy(settings: FederationSettings, earlier: EarlierTraining | None) -> Iterator[str]:

@@ -30,10 +30,9 @@ def _both_classes(risks: Tensor) -> Tensor:
     return torch.stack([1 - risks, risks], dim=1)
 
 
-LOGITS = RiskScale(torch.logit, lambda outputs: outputs[:, 0].sigmoid())
 _SCALES = {  # by the number of outputs
     1: (
-        LOGITS,
+        RiskScale(torch.logit, lambda outputs: outputs[:, 0].sigmoid()),
         RiskScale(torch.clone, lambda outputs: outputs[:, 0]),
         RiskScale(torch.log, lambda outputs: outputs[:, 0].exp()),
     ),
