@@ -4,61 +4,96 @@ Adam gives every weight a step of about the same length. At a site that lacks a 
 gradients that erase that class. With a shared second moment, small gradients stay small, as in SGD.
 
 Hidden linear layers and embeddings keep plain AdamW, which suits inputs of different units and rare tokens. So do
-regressions, which sharing can ruin. Their layers can look exactly like a classifier's, so the loss and the form of the
-targets tell them apart. No value of an example enters the choice.
+regressions, which sharing can ruin. Their layers can look exactly like a classifier's, so a trial tells them apart: it
+replaces the output layer's values by made-up ones, and checks whether the loss has the slopes of a cross entropy.
 """
 
-from typing import Any
+import math
+from collections.abc import Callable, Sized
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, cast
 
+import torch
 from torch import Tensor, nn
-from torch.utils.data import Dataset, Subset
+from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.data.classes import align_classes
+from fedbucket.learners.neural.data.collation import collate_examples, compute_loss
 from fedbucket.learners.neural.loss_state import restores_loss
-from fedbucket.learners.neural.metrics.evaluation import run_batches
-from fedbucket.learners.neural.metrics.risks import LOGITS, find_risk_scale, find_scores
 from fedbucket.learners.neural.optimizer import SharedAxes
+from fedbucket.learners.neural.target_scale import OutputLayer
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
-_CLASS_AXIS = (0,)
-
-
-def choose_shared(task: Task, module: nn.Module, dataset: Dataset[Any], device: str) -> SharedAxes:
-    """Return the argument `shared` of `LocalOptimizer` for `module.parameters()`; empty unless it is a classifier."""
-    axes = _choose_axes(module)
-    if not axes or not _is_classifier(task, module, dataset, device):
-        return {}
-    return {index: axes[parameter] for index, parameter in enumerate(module.parameters()) if parameter in axes}
-
-
-def _choose_axes(module: nn.Module) -> dict[Tensor, tuple[int, ...]]:
-    """Return the shared axes of the convolutions and of the last linear layer."""
-    convolutions = [layer for layer in module.modules() if isinstance(layer, nn.Conv1d | nn.Conv2d | nn.Conv3d)]
-    linear_layers = [layer for layer in module.modules() if isinstance(layer, nn.Linear)]
-    if not convolutions and (not linear_layers or linear_layers[-1].out_features == 1):
-        return {}
-    layers = nn.ModuleList([*convolutions, *linear_layers[-1:]])
-    reads_raw_inputs = not convolutions and len(linear_layers) == 1  # their units may differ, so only the classes share
-    embeddings = {layer.weight for layer in module.modules() if isinstance(layer, nn.Embedding)}  # they may be tied
-    axes: dict[Tensor, tuple[int, ...]] = {}
-    for parameter in layers.parameters():
-        if parameter not in embeddings and not parameter.is_complex():
-            axes[parameter] = _CLASS_AXIS if reads_raw_inputs else tuple(range(parameter.ndim))
-    return axes
+_TRIAL_ROWS = 2  # a model may squeeze or normalise its batch
+_TRIAL_LOGITS = (-2.0, 0.0, 1.0)
+_TOLERANCE = 0.03  # relative; it allows for half precision
 
 
 @restores_loss
-def _is_classifier(task: Task, module: nn.Module, dataset: Dataset[Any], device: str) -> bool:
-    """Return whether the targets are class labels, or each output is the logit of a yes-or-no target."""
+def choose_shared(task: Task, module: nn.Module, dataset: Dataset[Any], device: str) -> SharedAxes:
+    """Return the argument `shared` of `LocalOptimizer` for `module.parameters()`; empty unless it is a classifier."""
+    layers = [layer for layer in module.modules() if isinstance(layer, OutputLayer)]
+    convolutions = [layer for layer in layers if not isinstance(layer, nn.Linear)]
+    examples = len(cast(Sized, dataset))
     try:
-        batch, output = next(run_batches(task, module, Subset(dataset, [0]), device))
+        with task.blamed("training"):
+            parts = collate_examples(task, [dataset[row % examples] for row in range(_TRIAL_ROWS)])
+            run = partial(compute_loss, task, module.to(device).eval(), parts, device)
+            last = _find_last_called(run, layers)
+            if last is None or not (_is_softmax(run, last) or _is_logistic(run, last)):
+                return {}
     except TaskError:  # such a model may still train, and otherwise training reports the error
-        return False
-    scores = find_scores(output)
-    if not isinstance(scores, Tensor) or not isinstance(batch.targets, Tensor) or not scores.numel():
-        return False
-    targets = batch.targets.to(device)
-    if targets.numel() == scores.numel():
-        return find_risk_scale(task, output, targets) is LOGITS
-    return not targets.is_floating_point() and align_classes(output, targets) is not None
+        return {}
+    if not convolutions and len(last.weight) == 1:  # no class has weights of its own
+        return {}
+
+    reads_raw_inputs = len(layers) == 1 and not convolutions  # their units may differ, so only the classes share
+    chosen = set(nn.ModuleList([*convolutions, last]).parameters())
+    chosen -= {layer.weight for layer in module.modules() if isinstance(layer, nn.Embedding)}  # they may be tied
+    shared = {}
+    for index, parameter in enumerate(module.parameters()):
+        if parameter in chosen and not parameter.is_complex():
+            shared[index] = (0,) if reads_raw_inputs else tuple(range(parameter.ndim))
+    return shared
+
+
+def _find_last_called(run: Callable[[], Tensor], layers: list[OutputLayer]) -> OutputLayer | None:
+    called: list[OutputLayer] = []
+    with ExitStack() as hooks, torch.no_grad():
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_hook(lambda caller, *_: called.append(caller)))
+        run()
+    return called[-1] if called else None
+
+
+def _is_softmax(run: Callable[[], Tensor], layer: OutputLayer) -> bool:
+    """Return whether the loss depends only on the differences among a row's outputs."""
+    generator = torch.Generator().manual_seed(0)
+    slopes = _measure_slopes(run, layer, lambda output: torch.randn(output.shape, generator=generator))
+    class_axis = -1 if isinstance(layer, nn.Linear) else 1
+    return bool(slopes.sum(dim=class_axis).abs().sum() < _TOLERANCE * slopes.abs().sum())
+
+
+def _is_logistic(run: Callable[[], Tensor], layer: OutputLayer) -> bool:
+    """Return whether the loss's slope is a straight line in the outputs' sigmoid, whatever the targets are."""
+    slopes = []
+    for logit in _TRIAL_LOGITS:
+        slopes.append(_measure_slopes(run, layer, partial(torch.full_like, fill_value=logit)).sum())
+    risks = torch.tensor(_TRIAL_LOGITS).sigmoid()
+    first, second = (torch.stack(slopes).diff() / risks.diff()).tolist()
+    return first > 0 and math.isclose(first, second, rel_tol=_TOLERANCE)
+
+
+@torch.enable_grad()
+def _measure_slopes(run: Callable[[], Tensor], layer: OutputLayer, make_up: Callable[[Tensor], Tensor]) -> Tensor:
+    """Return the gradient of the loss by the layer's last output, if `make_up` replaces each of its outputs."""
+    outputs: list[Tensor] = []
+
+    def replace_output(_layer: nn.Module, _inputs: Any, output: Tensor) -> Tensor:
+        outputs.append(make_up(output.detach()).to(output).requires_grad_())
+        return outputs[-1].clone()  # the model may change it in place
+
+    with layer.register_forward_hook(replace_output):
+        (slopes,) = torch.autograd.grad(run(), outputs[-1], materialize_grads=True)
+    return slopes.cpu().double()

@@ -20,11 +20,12 @@ def warn_of_few_steps(settings: FederationSettings) -> list[Notice]:
     steps = math.ceil(own_rounds * train.local_epochs * batches)
     if steps >= _MIN_STEPS:
         return []
+    smaller_batch = "a smaller batch_size, " if train.batch_size > 1 else ""
     return [
         Notice(
             "few-rounds",
             f"Training may be too short: {smallest.id} takes only {count(steps, 'gradient step')} in the whole study.",
             f"It has {count(smallest.examples, 'example')}, in batches of up to {train.batch_size}.",
-            f"For at least {_MIN_STEPS} steps, use a smaller batch_size, more local_epochs or more rounds.",
+            f"For at least {_MIN_STEPS} steps, use {smaller_batch}more local_epochs or more rounds.",
         )
     ]

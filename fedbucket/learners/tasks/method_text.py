@@ -7,7 +7,7 @@ weights, fedbucket itself takes the training steps, and the scripts supply the m
 from collections.abc import Iterator, Mapping
 
 from fedbucket.learners.results.names import Names
-from fedbucket.learners.tasks.local_rates import describe_rates
+from fedbucket.learners.tasks.local_rates import choose_damping, describe_rates
 from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.settings import TITLES, FederationSettings, TrainSettings
 from fedbucket.protocol.settings.self_tuning import DEFAULT_RATE, has_current_tuning
@@ -52,11 +52,12 @@ def describe_training(
         yield from _describe_optimizer_options(train)
         if shared_moments:
             yield (
-                "If the model was a classifier with convolutions or several outputs, the weights of each convolution "
-                "and of the output layer shared Adam's second moment, at 1.5 times the rate."
+                "Under a cross-entropy loss, the weights of each convolution and of the output layer shared Adam's "
+                "second moment, at 1.5 times the rate. A dense network with one output was exempt."
             )
-        if local_rates:
+        if local_rates and choose_damping(settings, settings.rounds - 1):
             yield "In the last quarter of the rounds, a third of the first rate was added to Adam's denominator."
+        if local_rates:
             yield "Any output layer for large numeric targets was centred, and its rate scaled by the mean error."
         if train.gradient_clip is not None:
             yield f"The gradient of each step was clipped to an L2 norm of {format_compact(train.gradient_clip)}."

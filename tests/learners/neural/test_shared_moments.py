@@ -34,6 +34,29 @@ def build_dense(outputs=3):
     return nn.Sequential(nn.Flatten(), nn.Linear(8, 4), nn.ReLU(), nn.Linear(4, outputs))
 
 
+class HeadFirst(nn.Module):
+    """Registers its output layer first, squeezes its batch, and also returns its features."""
+
+    def __init__(self):
+        super().__init__()
+        self.head = nn.Linear(4, 3)
+        self.body = nn.Linear(8, 4)
+
+    def forward(self, inputs):
+        features = self.body(inputs.squeeze())
+        return {"scores": self.head(features).log_softmax(dim=1), "features": features}
+
+
+def nll_of_scores(output, labels):
+    return nn.functional.nll_loss(output["scores"], labels)
+
+
+def pinball(quantiles, counts):
+    errors = counts[:, None] - quantiles
+    levels = torch.tensor([0.1, 0.5, 0.9])
+    return torch.maximum(levels * errors, (levels - 1) * errors).mean()
+
+
 def find_shared_weights(model, targets, loss):
     task = task_of({"model": lambda: model, "data": lambda _source, _split: None, "loss": loss}, version="1")
     shared = choose_shared(task, model, TensorDataset(INPUTS, targets), "cpu")
@@ -48,11 +71,20 @@ def find_shared_weights(model, targets, loss):
         (build_cnn(1), ZEROS[:, :1], nn.BCEWithLogitsLoss(), {"0.weight": (0, 1, 2), "4.weight": (0, 1)}),
         (build_dense(), LABELS, nn.CrossEntropyLoss(), {"3.weight": (0, 1)}),
         (nn.Sequential(nn.Flatten(), nn.Linear(8, 3)), LABELS, nn.CrossEntropyLoss(), {"1.weight": (0,)}),
+        (build_dense(), torch.eye(3)[LABELS], nn.CrossEntropyLoss(), {"3.weight": (0, 1)}),
+        (build_dense().append(nn.Sigmoid()), torch.eye(3)[LABELS], nn.BCELoss(), {"3.weight": (0, 1)}),
+        (HeadFirst(), LABELS, nll_of_scores, {"head.weight": (0, 1)}),
+        (nn.Sequential(nn.Conv1d(1, 1, 1)), (INPUTS > 0).float(), nn.BCEWithLogitsLoss(), {"0.weight": (0, 1, 2)}),
+        (build_dense(), LABELS, pinball, {}),
+        (build_dense().append(nn.Sigmoid()), ZEROS, nn.MSELoss(), {}),
         (build_dense(1), ZEROS[:, :1], nn.BCEWithLogitsLoss(), {}),
         (build_cnn(), ZEROS, nn.MSELoss(), {}),
         (build_cnn(1), ZEROS[:, :1], nn.PoissonNLLLoss(), {}),
     ],
-    ids=["cnn", "binary cnn", "dense", "linear", "dense risk", "regression", "counts"],
+    ids=[
+        *("cnn", "binary cnn", "dense", "linear", "one-hot", "several labels", "head first", "mask"),
+        *("quantiles", "autoencoder", "dense risk", "regression", "counts"),
+    ],
 )
 def test_only_classifiers_share(model, targets, loss, expected):
     assert find_shared_weights(model, targets, loss) == expected
