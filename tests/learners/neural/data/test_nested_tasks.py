@@ -202,7 +202,7 @@ def test_collated_examples_of_one_shape_share_passes():
     settings = study("example")
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
     training_passes = 96 / 16  # 16 examples per forward pass
-    trial_passes = 5  # before it trains, the trainer tests the model on synthetic rows
+    trial_passes = 6  # before it trains, the trainer tests the model on synthetic rows, and measures their memory
     assert len(passes) <= training_passes + trial_passes
 
 
