@@ -38,5 +38,10 @@ def keep_started_reading(client: ClientSettings, settings: FederationSettings, s
         log.warning(
             "%s began with an earlier reading of %s: labelled numbers count as missing", settings.name, client.data
         )
+    return without_labelled_numbers(client)
+
+
+def without_labelled_numbers(client: ClientSettings) -> ClientSettings:
+    """Return the client's settings with the earlier reading."""
     declared = (client.file or FileFormat()).model_copy(update={"labelled_numbers": False})
     return client.model_copy(update={"file": declared})
