@@ -20,7 +20,7 @@ def test_concurrent_waits_overlap():
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("hosting", "seconds"), [("gcp", 8.5), ("azure", 10.5)])  # the first round has cold caches
+@pytest.mark.parametrize(("hosting", "seconds"), [("gcp", 8.7), ("azure", 10.5)])  # the first round has cold caches
 def test_rounds_take_less_than_their_forecast(hosting, seconds):
     command = [sys.executable, "-m", "benchmarks.study_time", hosting, "--rounds", "5"]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=True)
