@@ -194,7 +194,7 @@ def test_release_tolerates_heartbeats_and_version_files(consortium):
         assert required_versions == []
     else:
         assert senders == {*SITES, "public"}
-        assert required_versions in (["0.2.0"], ["0.3.0"], [consortium.version])
+        assert required_versions in (["0.2.0"], ["0.3.0"], ["0.8.0"], [consortium.version])
     where = ("--parent", consortium.url, "--study", "grove.beside")
     consortium.released(consortium.root, "studies", consortium.url)
     consortium.released(consortium.root, "prune", *where, "--keep", 1, "--yes")
