@@ -89,8 +89,6 @@ def _list_exceptions(settings: FederationSettings) -> Iterator[tuple[str, str]]:
         yield from _list_table_exceptions(settings.table, settings.guarantee, can_cost_both_totals(settings))
     else:
         yield "Declared example counts", "they are part of the public settings"
-        if settings.protects_examples:  # such a study has no schema, so its model 0 stores no statement
-            yield "Several examples of one person", "ε holds for one example, and grows with a person's number of them"
     if settings.is_external:
         yield (
             "A script's own failure or silence",
@@ -100,6 +98,8 @@ def _list_exceptions(settings: FederationSettings) -> Iterator[tuple[str, str]]:
         yield "A script that prepares one example from others, repeats it, or publishes it elsewhere", SCRIPT_DUTIES
     if settings.metrics.share == "open":
         yield "Metrics shared openly", "sites upload them without noise"
+    if settings.table is None and settings.protects_examples:  # without a schema, model 0 stores no statement
+        yield "Several examples of one person", "ε holds for one example, and grows with a person's number of them"
     yield from ALWAYS_OUTSIDE
 
 
