@@ -3,11 +3,18 @@
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from typing import Protocol
 
-from fedbucket.protocol.settings import Category, Date, Numeric, Table
-from fedbucket.tables.dictionaries.entries import Entry
+from fedbucket.protocol.settings import Table
 from fedbucket.tables.formats.normalising import fold_text, tidy_label
 from fedbucket.tables.formats.sources import Source, locate_columns, read_names
+
+
+class Labelled(Protocol):
+    """A study's column, or a dictionary's entry."""
+
+    @property
+    def label(self) -> str | None: ...
 
 
 def declare_labelled_names(source: Source, table: Table) -> Source:
@@ -15,9 +22,7 @@ def declare_labelled_names(source: Source, table: Table) -> Source:
     return declare_headings(source, table.columns, table.read_columns)
 
 
-def declare_headings(
-    source: Source, described: Mapping[str, Numeric | Category | Date | Entry], names: Sequence[str]
-) -> Source:
+def declare_headings(source: Source, described: Mapping[str, Labelled], names: Sequence[str]) -> Source:
     """Return the source with the `name` of each absent column whose label is exactly one of the other headings.
 
     Args:
