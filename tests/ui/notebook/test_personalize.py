@@ -153,7 +153,7 @@ def test_a_rehearsal_shows_what_each_site_would_get(capsys):
     own = fedbucket.personalize(run.model(), sites["north"], SQUARED, batch_size=32)
     assert run.summary["by_client"]["north"]["metrics"]["personalized"]["r2"] == pytest.approx(r2(own, test["north"]))
     assert run.summary["by_client"]["north"]["metrics"]["constant"]["r2"] == 0
-    (warning,) = [str(entry.message) for entry in caught if "north" in str(entry.message)]
+    (warning,) = [str(entry.message) for entry in caught if "local-only" in str(entry.message)]
     assert "worse than the local-only model at north and south" in warning
     assert "fedbucket.personalize" in warning
     printed = " ".join(capsys.readouterr().err.split())
