@@ -52,7 +52,7 @@ class Numeric(Document):
     missing_codes: MissingCodes = ()
     """Values that stand for a missing one at every site, such as "-99"."""
     level_labels: LevelLabels = Field({})
-    """The labels of some values, such as { 0 = "none" }. A file may have them in place of those numbers."""
+    """The labels of some values, such as { 0 = "none" }. A file may have them instead of those numbers."""
 
 
 class Category(Document):
