@@ -306,10 +306,13 @@ def _warn_of_function_memory(source: str, settings: FederationSettings) -> list[
 
 
 def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationSettings, cache: Path) -> list[Notice]:
-    """Return a notice for each identifier that several of the protected rows or persons share."""
+    """Return a notice for each identifier that several rows or persons share, although the study treats them apart."""
     guarantee = settings.guarantee
     table = settings.table
-    if guarantee is None or guarantee.unit == "client":
+    if guarantee is None:
+        if table is None or table.person is not None:
+            return []
+    elif guarantee.unit == "client":
         return []
     person = None
     if table is not None and settings.protects_persons:
@@ -322,7 +325,10 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
     remedy = "If that column identifies a person, ask for a study with that person column."
     notices = []
     for repeat in repeats:
-        if person:
+        if guarantee is None:
+            sentence = f"The study takes each row for a person, but several have the same {repeat.column!r}."
+            detail = f"Up to {repeat.most_units} rows share one value, so confidence intervals can be too narrow."
+        elif person:
             sentence = f"ε protects one value of {person!r}, but several have the same {repeat.column!r}."
             detail = f"Up to {repeat.most_units} of them share one value, and as a group are far less protected."
         else:

@@ -103,6 +103,26 @@ def test_screen_names_inputs_person_and_shared_identifier(single_member):
     assert approved.exit_code == 0
 
 
+@pytest.mark.parametrize(
+    ("visits", "person", "is_warned"), [(4, {}, True), (4, {"person": "patient_id"}, False), (1, {}, False)]
+)
+def test_an_exact_regression_warns_of_rows_that_share_a_person(single_member, visits, person, is_warned):
+    lines = ["patient_id,smoker,sick\n"]
+    for row in range(400):
+        patient = row // visits
+        smoker = "yes" if patient % 3 else "no"
+        sick = "yes" if patient % 2 else "no"
+        lines.append(f"P{patient},{smoker},{sick}\n")
+    single_member.rows_csv.write_text("".join(lines))
+    regression = {"model": "glm", "glm": {"family": "binomial", "version": 2}, "columns": TABLE["columns"]}
+    single_member.start(privacy=EXACT, table=WITHOUT_HOLDOUT | regression | person, rounds=6)
+    approved = single_member.approve("alder")
+    assert approved.exit_code == 0, approved.output
+    warning = "several have the same 'patient_id'. Up to 4 rows share one value, so confidence intervals"
+    assert (warning in text(approved)) == is_warned
+    assert ("same 'patient_id'" in text(approved)) == is_warned
+
+
 @pytest.mark.parametrize(("offered", "codes"), [(500, set()), (100, {"outgrown-offer", "no-evaluation"})])
 def test_a_table_beyond_its_offer_is_a_warning_and_no_refusal(single_member, offered, codes):
     # The table has 400 rows. A study of 100 would get no AUC.
