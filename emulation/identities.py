@@ -8,6 +8,7 @@ emulator.
 
 from __future__ import annotations
 
+import base64
 import http.client
 import json
 import time
@@ -42,7 +43,7 @@ class Issuer:
         now = int(time.time())
         claims = {"iss": self.name, "aud": audience, "sub": subject, "iat": now, "exp": now + self.lifetime}
         claims["jti"] = uuid.uuid4().hex  # a token id, so that tokens of the same second differ
-        token = jwt.encode(claims, self.key)
+        token = jwt.encode(claims, self._make_jwk())
         self.issued.append(token)
         return token
 
@@ -53,8 +54,12 @@ class Issuer:
         and against `time.time`, which tests can advance.
         """
         return jwt.decode(
-            token, self.key, ["HS256"], options={"verify_exp": False, "verify_iat": False, "verify_aud": False}
+            token, self._make_jwk(), ["HS256"], options={"verify_exp": False, "verify_iat": False, "verify_aud": False}
         )
+
+    def _make_jwk(self) -> jwt.PyJWK:
+        secret = base64.urlsafe_b64encode(self.key.encode()).decode()
+        return jwt.PyJWK({"kty": "oct", "k": secret}, "HS256")
 
 
 @dataclass
