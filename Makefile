@@ -34,8 +34,10 @@ WITH_TOOLS = PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH"
 # The tests start hundreds of processes, also in copies of the project. Without bytecode, each would compile the source.
 PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(BIN)/python -m pytest --dist worksteal
 # python-calamine 0.12 announces a new default for the ranges of merged cells, which fedbucket does not read.
+# PyJWT 2.16 deprecates the way in which msal passes a certificate's key. msal excludes PyJWT 3, which removes it.
 UNPINNED_PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(UNPINNED)/bin/python -m pytest -q \
-	-W "ignore:The default load_merged_cells:DeprecationWarning"
+	-W "ignore:The default load_merged_cells:DeprecationWarning" \
+	-W "ignore:Passing a key that is not a jwt.Key:DeprecationWarning:msal.oauth2cli.assertion"
 # Excluded from the functions' requirements: functions train on CPUs, and only PyPI's Linux builds of PyTorch need these.
 CUDA := cuda-bindings cuda-toolkit nvidia-cudnn-cu13 nvidia-cusparselt-cu13 nvidia-nccl-cu13 nvidia-nvshmem-cu13 triton
 RESOLVE = printf '%s\n' $(CUDA) | $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --excludes - \
