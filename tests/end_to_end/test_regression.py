@@ -324,7 +324,9 @@ def test_input_with_one_level_is_ignored_and_excludes_no_row(cli, options):
     frame = table_with_event_rate(0.3)
     rare_languages = [f"rare{number}" for number in range(6)] * 10
     frame["language"] = rare_languages + ["english"] * (len(frame) - len(rare_languages))
-    assert "has only one listed level" in " ".join(new(cli, frame, *DEFAULT_GLM, "--no-privacy", *options).split())
+    printed = " ".join(new(cli, frame, *DEFAULT_GLM, "--no-privacy", *options).split())
+    assert "has only one listed level" in printed
+    assert ("warning: 'language' is left out" in printed) == bool(options)
     assert "language" not in read_federation(Path("study/federation.toml")).table.columns
     checked = json.loads(cli("check", "study/clients/site0.toml", "--json"))
     site_row_count = (frame["site"] == 0).sum()
