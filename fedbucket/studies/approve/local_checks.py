@@ -46,11 +46,12 @@ from fedbucket.studies.propose.storage import note_large_storage
 from fedbucket.tables.blocks.size import count_rows
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.checks.fitness import assess
-from fedbucket.tables.checks.repeats import find_repeats
+from fedbucket.tables.checks.repeats import Repeat, find_repeats
 from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.detect.file_section import place_headings
 from fedbucket.tables.formats.sources import declaration_of, locate_columns, read_names
 from fedbucket.tables.rows.parsing import count_rows_in_memory
+from fedbucket.tables.schema.persons import count_persons
 from fedbucket.wording import capitalize_first, full_stop
 
 DataVerdict = Literal["fits", "unfit", "unreadable", "unchecked"]
@@ -319,15 +320,19 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
         person = table.person
     study_columns = table.read_columns if table else ()
     try:
-        repeats = find_repeats(client_source(folder, client, cache), person, study_columns)
+        source = client_source(folder, client, cache)
+        repeats = find_repeats(source, person, study_columns)
+        # Under privacy, the review warns of a declared person column without reading any row.
+        if guarantee is None and client.person:
+            repeats = _add_declared_person(repeats, source, client.person)
     except (FedbucketError, OSError):  # a custom task's data may not be a table
         return []
     remedy = "If that column identifies a person, ask for a study with that person column."
     notices = []
     for repeat in repeats:
         if guarantee is None:
-            sentence = f"The study takes each row for a person, but several have the same {repeat.column!r}."
-            detail = f"Up to {repeat.most_units} rows share one value, so confidence intervals can be too narrow."
+            sentence = f"Confidence intervals can be too narrow, because several rows have the same {repeat.column!r}."
+            detail = f"Up to {repeat.most_units} rows share one value, but the study takes each row for a person."
         elif person:
             sentence = f"ε protects one value of {person!r}, but several have the same {repeat.column!r}."
             detail = f"Up to {repeat.most_units} of them share one value, and as a group are far less protected."
@@ -336,6 +341,21 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
             detail = f"Up to {repeat.most_units} rows share one value, and as a group are far less protected."
         notices.append(Notice("repeated-identifier", sentence, detail, remedy))
     return notices
+
+
+def _add_declared_person(repeats: list[Repeat], source: str, person: str) -> list[Repeat]:
+    """Add the member's own person column if it repeats, although it may not look like an identifier."""
+    header = read_names(source)
+    positions = locate_columns(header, [person], declaration_of(source))[person]
+    if len(positions) != 1:
+        return repeats
+    column = header[positions[0]]
+    if any(repeat.column == column for repeat in repeats):
+        return repeats
+    most_rows = count_persons([source], person).most_rows
+    if most_rows <= 1:
+        return repeats
+    return [Repeat(column, most_rows), *repeats]
 
 
 def _require_declared_person(client: ClientSettings, table: Table, source: str) -> None:

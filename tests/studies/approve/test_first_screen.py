@@ -118,9 +118,21 @@ def test_an_exact_regression_warns_of_rows_that_share_a_person(single_member, vi
     single_member.start(privacy=EXACT, table=WITHOUT_HOLDOUT | regression | person, rounds=6)
     approved = single_member.approve("alder")
     assert approved.exit_code == 0, approved.output
-    warning = "several have the same 'patient_id'. Up to 4 rows share one value, so confidence intervals"
+    warning = "too narrow, because several rows have the same 'patient_id'. Up to 4 rows share one value"
     assert (warning in text(approved)) == is_warned
     assert ("same 'patient_id'" in text(approved)) == is_warned
+
+
+@pytest.mark.parametrize(("person", "is_warned"), [("age", True), ("absent", False)])
+def test_an_exact_study_warns_of_a_declared_person_among_its_inputs(single_member, person, is_warned):
+    # Neither its name nor its values make "age" an identifier: only the member's declaration does.
+    settings = single_member.client_toml.read_text()
+    single_member.client_toml.write_text(f'person = "{person}"\n{settings}')
+    lines = [f"{20 + row % 40},{'yes' if row % 3 else 'no'},{'yes' if row % 2 else 'no'}\n" for row in range(400)]
+    single_member.rows_csv.write_text("age,smoker,sick\n" + "".join(lines))
+    regression = {"model": "glm", "glm": {"family": "binomial", "version": 2}}
+    single_member.start(privacy=EXACT, table=WITHOUT_HOLDOUT | regression, rounds=6)
+    assert ("repeated-identifier" in list_notice_codes(single_member)) == is_warned
 
 
 @pytest.mark.parametrize(("offered", "codes"), [(500, set()), (100, {"outgrown-offer", "no-evaluation"})])
