@@ -1,11 +1,20 @@
 """Warn where `fedbucket new --from` may be wrong about the column that identifies persons."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
-from fedbucket.tables.schema.persons import Persons, guess_persons, names_person
+from fedbucket.tables.checks.repeats import find_repeats
+from fedbucket.tables.formats.normalising import match_name
+from fedbucket.tables.schema.persons import (
+    Persons,
+    count_persons,
+    describe_repeated_identifiers,
+    describe_repeated_rows,
+    guess_persons,
+    names_person,
+)
 from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.tables.schema.sites import Sites
 
@@ -29,6 +38,25 @@ def warn_of_person_guess(proposal: SchemaProposal, sites: Sites, request: ModelR
             "If it does identify persons, name it with --person.",
             f"If it holds codes, pass {request.name_category_option(sites, persons.column)}.",
         )
+
+
+def describe_unused_identifiers(table: Table, sites: Sites, names: Sequence[str]) -> dict[str, str]:
+    """Return a warning for each unused identifier that several rows share, if the study has no person column.
+
+    Args:
+        names: the columns of all files, including those that `sites` has since left out.
+    """
+    read_columns = set(table.read_columns)
+    unused_names = [name for name in names if name not in read_columns]
+    if table.person is not None or not unused_names:
+        return {}
+    warnings = {}
+    for repeat in find_repeats(sites.sources[0], None, read_columns):  # it reads every column, so one file must do
+        name = match_name(repeat.column, unused_names)
+        if name in unused_names:
+            warnings[name] = describe_repeated_rows(count_persons(sites.sources, name).most_rows)
+    # That file may have too few persons for `find_repeats`. This check counts those of all sites.
+    return warnings | describe_repeated_identifiers(sites, unused_names)
 
 
 def _may_be_codes(persons: Persons) -> bool:

@@ -27,7 +27,7 @@ from fedbucket.studies.create.column_choice import find_variables, names_all_ter
 from fedbucket.studies.create.large_tables import judge_sizes, note_sampling
 from fedbucket.studies.create.left_out import note_left_out_rows
 from fedbucket.studies.create.methods import StudyOptions
-from fedbucket.studies.create.person_doubts import warn_of_person_guess
+from fedbucket.studies.create.person_doubts import describe_unused_identifiers, warn_of_person_guess
 from fedbucket.studies.create.protection import (
     DEFAULT_EPSILON,
     format_client,
@@ -364,11 +364,14 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposa
     if not request.reads_images:
         _require_no_image_folders(sites)
     sites.variables = find_variables(request, scope, sites.names)
+    all_names = list(sites.names)
     narrow_columns(sites, request, scope)  # removes the unwanted columns from `sites`, in place
     proposal = complete_proposal(request.propose_from_files(sites, scope), request, scope, sites.names)
     if scope.person is not None:
         return proposal
-    return replace(proposal, notices=(*proposal.notices, *warn_of_person_guess(proposal, sites, request)))
+    notices = (*proposal.notices, *warn_of_person_guess(proposal, sites, request))
+    doubtful = merge_doubts(proposal.doubtful, describe_unused_identifiers(proposal.table, sites, all_names))
+    return replace(proposal, notices=notices, doubtful=doubtful)
 
 
 def complete_proposal(

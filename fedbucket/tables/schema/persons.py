@@ -190,11 +190,16 @@ def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[st
             continue
         persons = count_persons(sites.sources, name)
         if persons.most_rows > 1 and persons.count >= _MIN_IDENTIFIERS:
-            warnings[name] = (
-                f"has up to {persons.most_rows} rows per value, which count as independent: if it identifies "
-                "persons, name it with --person"
-            )
+            warnings[name] = describe_repeated_rows(persons.most_rows)
     return warnings
+
+
+def describe_repeated_rows(most_rows: int) -> str:
+    """Return the warning that follows the name of an identifier with up to `most_rows` rows per value."""
+    return (
+        f"has up to {most_rows} rows per value, which count as independent, so confidence intervals can be too "
+        "narrow: if it identifies persons, name it with --person"
+    )
 
 
 def _looks_like_person_ids(column: str, values: Sequence[str]) -> bool:

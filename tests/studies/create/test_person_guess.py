@@ -122,6 +122,46 @@ def test_an_estimator_still_finds_the_person():
     assert estimator.model_.table.person == "study_code"
 
 
+def simulate_visits(name, persons_per_site, visits):
+    """Return three sites whose persons have `visits` rows each. No site has enough persons for `new` to guess them."""
+    random = np.random.default_rng(0)
+    rows = persons_per_site * visits
+    sites = {}
+    for number, site in enumerate(["north", "south", "west"]):
+        identifiers = 4001 + 100 * number + np.arange(rows) // visits
+        columns = {name: identifiers, "age": random.normal(60, 9, rows).round(1), "died": random.integers(0, 2, rows)}
+        sites[site] = pd.DataFrame(columns)
+    return sites
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("name", "persons_per_site", "visits", "options"),
+    [
+        ("ID", 17, 5, {}),
+        ("ID", 17, 5, {"model": "glm"}),
+        ("ID", 17, 5, {"inputs": ["age"]}),
+        ("ID", 12, 20, {"model": "glm", "inputs": ["age"]}),
+        ("Pig", 24, 12, {"model": "glm", "inputs": ["age"]}),
+        ("Pig", 24, 12, {"model": "glm", "inputs": ["age"], "privacy": True}),
+    ],
+    ids=str,
+)
+def test_an_unused_identifier_that_repeats_gets_one_warning(name, persons_per_site, visits, options):
+    sites = simulate_visits(name, persons_per_site, visits)
+    study = fedbucket.new(sites, **{"target": "died", "privacy": False, **options})
+    assert study.settings.table.person is None
+    assert read_notices(study, name).count(f"up to {visits} rows per value") == 1
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("visits", "options"), [(1, {}), (5, {"person": "ID"}), (5, {"person": ""})], ids=str)
+def test_a_unique_or_settled_identifier_gets_no_warning(visits, options):
+    sites = simulate_visits("ID", 85 // visits, visits)
+    study = fedbucket.new(sites, target="died", model="glm", inputs=["age"], privacy=False, **options)
+    assert not read_notices(study, "rows per value")
+
+
 @pytest.mark.parametrize(("name", "repeats"), [("hcpcs_code", 0), ("study_code", 1)])
 def test_a_review_takes_no_known_codes_for_persons(tmp_path, name, repeats):
     simulate(name).to_csv(tmp_path / "rows.csv", index=False)
@@ -154,3 +194,12 @@ def test_a_dictionary_refuses_a_person_as_an_input(tmp_path):
 def test_a_category_overrules_a_persons_name():
     study = propose(simulate("patient_id"), inputs=["patient_id", "age"], categories=["patient_id"])
     assert len(study.settings.table.columns["patient_id"].levels) == 40
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("person", "is_stated"), [("", True), ("ID", False)])
+def test_the_methods_state_that_rows_count_as_independent(person, is_stated):
+    sites = simulate_visits("ID", 17, 5)
+    study = fedbucket.new(sites, target="died", model="glm", inputs=["age"], privacy=False, person=person)
+    methods = study.run(quiet=True).result.methods
+    assert ("treat all rows as independent" in methods) == is_stated

@@ -125,4 +125,5 @@ def _describe_intervals(table: Table, is_private: bool) -> str:
     else:
         errors = "model-based standard errors"
     noise = " and include the privacy noise" if is_private else ""
-    return f"Wald confidence intervals use {errors}{noise}."
+    independence = "" if table.person else " They treat all rows as independent."
+    return f"Wald confidence intervals use {errors}{noise}.{independence}"
