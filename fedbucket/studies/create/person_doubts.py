@@ -6,7 +6,6 @@ from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.checks.repeats import find_repeats
-from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.persons import (
     Persons,
     count_persons,
@@ -40,23 +39,27 @@ def warn_of_person_guess(proposal: SchemaProposal, sites: Sites, request: ModelR
         )
 
 
-def describe_unused_identifiers(table: Table, sites: Sites, names: Sequence[str]) -> dict[str, str]:
+def describe_unused_identifiers(proposal: SchemaProposal, sites: Sites, names: Sequence[str]) -> dict[str, str]:
     """Return a warning for each unused identifier that several rows share, if the study has no person column.
 
     Args:
         names: the columns of all files, including those that `sites` has since left out.
     """
-    read_columns = set(table.read_columns)
-    unused_names = [name for name in names if name not in read_columns]
-    if table.person is not None or not unused_names:
+    if proposal.table.person is not None:
         return {}
-    warnings = {}
-    for repeat in find_repeats(sites.sources[0], None, read_columns):  # it reads every column, so one file must do
-        name = match_name(repeat.column, unused_names)
-        if name in unused_names:
-            warnings[name] = describe_repeated_rows(count_persons(sites.sources, name).most_rows)
-    # That file may have too few persons for `find_repeats`. This check counts those of all sites.
-    return warnings | describe_repeated_identifiers(sites, unused_names)
+    settled_names = set(proposal.table.read_columns)
+    if proposal.persons is not None and proposal.persons.most_rows == 1:
+        settled_names.add(proposal.persons.column)
+    candidates = [name for name in names if name not in settled_names]
+    if not candidates:
+        return {}
+    warnings = describe_repeated_identifiers(sites, candidates)
+    # An identifier with any other name shows only in its values. That search reads every column, so it takes one file.
+    for repeat in find_repeats(sites.sources[0], None, settled_names):
+        if repeat.column in candidates and repeat.column not in warnings:
+            persons = count_persons(sites.sources, repeat.column)
+            warnings[repeat.column] = describe_repeated_rows(persons.most_rows)
+    return warnings
 
 
 def _may_be_codes(persons: Persons) -> bool:

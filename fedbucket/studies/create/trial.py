@@ -370,7 +370,7 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposa
     if scope.person is not None:
         return proposal
     notices = (*proposal.notices, *warn_of_person_guess(proposal, sites, request))
-    doubtful = merge_doubts(proposal.doubtful, describe_unused_identifiers(proposal.table, sites, all_names))
+    doubtful = merge_doubts(proposal.doubtful, describe_unused_identifiers(proposal, sites, all_names))
     return replace(proposal, notices=notices, doubtful=doubtful)
 
 

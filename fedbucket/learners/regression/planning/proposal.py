@@ -35,7 +35,12 @@ from fedbucket.learners.regression.planning.options import OPTIONS
 from fedbucket.learners.regression.planning.references import choose_references
 from fedbucket.learners.regression.planning.rehearsal import warn_of_withholding
 from fedbucket.learners.regression.planning.sparse_inputs import warn_of_sparse_inputs
-from fedbucket.learners.regression.planning.specification import RegressionSpecification, change_section, specify_table
+from fedbucket.learners.regression.planning.specification import (
+    RegressionSpecification,
+    change_section,
+    specify_table,
+    warn_of_lost_inputs,
+)
 from fedbucket.protocol import shell
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
@@ -57,7 +62,7 @@ from fedbucket.tables.rows.inclusion import parse_criteria
 from fedbucket.tables.schema.codes import find_most_frequent_level, find_numeric_codes
 from fedbucket.tables.schema.column_options import split_level
 from fedbucket.tables.schema.persons import names_person
-from fedbucket.tables.schema.proposal import MIN_PERSONS, SchemaProposal, merge_doubts, propose
+from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts, propose
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import count
 
@@ -310,7 +315,7 @@ def propose_regression(
     table, notices = _adjust_for_site(table, rows.by_site, request)
     if request.private:
         notices += warn_of_sparse_inputs(table, rows.sample(), "excess-noise")
-    notices += _warn_of_lost_inputs(request, unused, proposal.rare_levels)
+    notices += warn_of_lost_inputs(request, unused)
     schema_doubts = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
     return replace(
         RegressionProposal(**vars(proposal), event_rate=measure_event_rate(table, rows)),
@@ -322,22 +327,6 @@ def propose_regression(
         rare_levels={name: rare for name, rare in proposal.rare_levels.items() if name in table.columns},
         doubtful=merge_doubts(schema_doubts, regression_doubts),
     )
-
-
-def _warn_of_lost_inputs(
-    request: RegressionSpecification, unused: Collection[str], rare_levels: Collection[str]
-) -> list[Notice]:
-    """Warn of each requested input that is left out, because all its levels but one are too rare to list."""
-    lost_inputs = [name for name in request.inputs if name in unused and name in rare_levels]
-    return [
-        Notice(
-            "doubtful-column",
-            f"{name!r} is left out, although you named it as an input.",
-            f"Only one of its levels has at least {MIN_PERSONS} persons.",
-            "If its levels are public, add it to [table.columns] with all of them, and to any list of `inputs`.",
-        )
-        for name in lost_inputs
-    ]
 
 
 def _list_required_categories(sites: Sites, request: RegressionSpecification) -> list[str]:

@@ -3,13 +3,14 @@
 A table's *content* is its settings as a dict, before validation. Its *section* is `[table.glm]` or `[table.survival]`.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
 from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.proposals.schema import build_table
 from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.tables.models import NEWEST_METHOD
 from fedbucket.protocol.settings.tables.regression import (
@@ -151,6 +152,18 @@ def specify_table(
     if include is not None:
         table = with_criteria(table, include)
     return table, unused
+
+
+def warn_of_lost_inputs(specification: RegressionSpecification, unused: Mapping[str, str]) -> Iterator[Notice]:
+    """Warn of each requested input that `specify_table` has left out, because its other levels are too rare to list."""
+    for name in specification.inputs:
+        if unused.get(name) == _SINGLE_LEVEL_REASON:
+            yield Notice(
+                "doubtful-column",
+                f"{name!r} is left out, although you named it as an input.",
+                "Only one of its levels has enough persons to be published.",
+                "If its levels are public, add it to [table.columns] with all of them, and to any list of `inputs`.",
+            )
 
 
 def change_section(table: Table, **changes: Any) -> Table:
