@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Annotated, Any
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, FailFast, Field, ValidationError
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 from pydantic.alias_generators import to_camel
 
 from fedbucket.protocol.documents import describe_problems
@@ -47,8 +47,9 @@ def _as_list(names: Any) -> Any:
 
 _Text = Annotated[str, BeforeValidator(_format_value)]
 # Each list stops at its first mistake, because every reported one takes a kilobyte.
-_Texts = Annotated[list[_Text], FailFast()]
-_Names = Annotated[list[str], FailFast(), BeforeValidator(_as_list)]
+# Not pydantic's `FailFast`, which is unhashable: Python 3.11.7 cannot make a type with it optional.
+_Texts = Annotated[list[_Text], Field(fail_fast=True)]
+_Names = Annotated[list[str], Field(fail_fast=True), BeforeValidator(_as_list)]
 
 
 class _Descriptor(BaseModel):
@@ -62,7 +63,7 @@ class _Value(_Descriptor):
     label: str | None = None
 
 
-_Values = Annotated[list[Annotated[_Value, BeforeValidator(_as_labelled)]], FailFast()]
+_Values = Annotated[list[Annotated[_Value, BeforeValidator(_as_labelled)]], Field(fail_fast=True)]
 
 
 class _Constraints(_Descriptor):
@@ -96,10 +97,10 @@ class _ForeignKey(_Descriptor):
 
 
 class _Schema(_Descriptor):
-    fields: Annotated[list[_Field], FailFast()]
+    fields: Annotated[list[_Field], Field(fail_fast=True)]
     missing_values: _Values = []
     primary_key: _Names = []
-    foreign_keys: Annotated[list[_ForeignKey], FailFast()] = []
+    foreign_keys: Annotated[list[_ForeignKey], Field(fail_fast=True)] = []
 
 
 def is_table_schema(content: Any) -> bool:
