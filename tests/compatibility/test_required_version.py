@@ -140,6 +140,7 @@ def list_features():
         tables.append({"model": model, model: section})  # such a model has a section of its own name
     tables += [{"person": "id"}, {"per_site": True}, {"task": "regression", "target": "days"}, None]
     tables += [{"typical_sizes": {"days": 10}}, {"made_up": True}]
+    tables.append({"columns": TABLE["columns"] | {"days": {"kind": "numeric", "level_labels": {"0": "none"}}}})
     dp_sgd = {"mechanism": "dp-sgd", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0, "sampling_probability": 0.1}
     privacies = [{"mechanism": "none"}, dp_sgd, *(PRIVACY | {"unit": unit} for unit in ("client", "person"))]
     uniform = {"name": "fedavg", "weights": "uniform"}
