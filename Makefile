@@ -13,6 +13,7 @@ AZURITE := .cache/azurite/node_modules/azurite
 AZURITE_VERSION := 3.35.0
 AZURE_CLI := .cache/azure-cli
 LOWEST := .cache/lowest
+LOWEST_PYTHON := 3.11.0
 NEWEST := .cache/newest
 NEWEST_PYTHON := 3.14
 UNPINNED := .cache/unpinned
@@ -21,7 +22,8 @@ WINDOWS := .cache/windows
 LOWEST_TESTS := tests/tables/sql/test_command.py tests/ui/notebook/test_new.py tests/tables/detect/test_dialects.py \
 	tests/tables/schema/test_meanings.py tests/reports/runs/test_export.py tests/learners/prediction/test_onnx_declared.py \
 	tests/protocol/stores/test_credentials.py tests/protocol/stores/test_s3.py tests/ui/console/test_guards.py \
-	tests/learners/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py
+	tests/learners/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py \
+	tests/tables/formats/test_empty_lines.py
 # Not the extra `dev`, whose many tools would hold some libraries back.
 UNPINNED_PACKAGES := --editable '.[dask,emulators,local,pandas,sql,stats-files]' \
 	pytest pytest-xdist hypothesis psutil polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
@@ -102,8 +104,10 @@ test-all: $(VENV)/dev azurite transformers  ## every test, including those marke
 	$(MAKE) --keep-going lint-platforms lowest newest unpinned windows
 
 # Old libraries use what their own dependencies have deprecated. Any warning that a user would see is still an error.
-lowest: $(VENV)/dev azurite  ## test with the lowest version of every dependency that pyproject.toml allows; needs Python 3.11
-	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(LOWEST)
+lowest: $(VENV)/dev azurite  ## test with the lowest Python and dependencies that pyproject.toml allows; needs micromamba
+	test -d $(LOWEST)-python || \
+		micromamba create --quiet --yes --prefix "$(CURDIR)/$(LOWEST)-python" --channel conda-forge python=$(LOWEST_PYTHON)
+	$(BIN)/uv venv --quiet --clear --python $(LOWEST)-python/bin/python $(LOWEST)
 	$(BIN)/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct --all-extras -r pyproject.toml --editable .
 	$(WITH_TOOLS) $(LOWEST)/bin/python -m pytest -q -m "not slow" $(LOWEST_TESTS) \
 		-W ignore::DeprecationWarning -W ignore::PendingDeprecationWarning -W ignore::ResourceWarning

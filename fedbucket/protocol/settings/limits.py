@@ -11,9 +11,9 @@ MAX_DEPTH = 32  # parts of a dotted name, and levels of brackets
 # No pattern fails once it has started, so the scan is linear even if a string is never closed.
 _TOKEN = re.compile(
     r"(?P<comment>#[^\n]*+)"
-    r'|(?P<item>"{3}(?:[^"\\]|\\.|"(?!""))*+"{0,5}'
-    r"|'{3}(?:[^']|'(?!''))*+'{0,5}"
-    r'|"(?:[^"\\\n]|\\.)*+"?'
+    r'|(?P<item>"{3}(?>[^"\\]|\\.|"(?!""))*+"{0,5}'
+    r"|'{3}(?>[^']|'(?!''))*+'{0,5}"
+    r'|"(?>[^"\\\n]|\\.)*+"?'
     r"|'[^'\n]*+'?"
     r"|[\w+:-]++)"
     r"|(?P<dot>\.)|(?P<open>[\[{])|(?P<close>[\]}])|(?P<end>[=,\n]++)",

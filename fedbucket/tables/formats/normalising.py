@@ -54,7 +54,7 @@ _ISO = re.compile(
 )
 # Captures the first part of a date, the punctuation after it, and the other two parts. A part may be a month's name.
 _THREE_PARTS = re.compile(
-    r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? )?+"  # a weekday
+    r"(?>(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? )?+"  # a weekday
     r"(\d{1,4}(?!\d)|[^\W\d]+)"  # the first part: up to four digits, or a word
     r"(?:st|nd|rd|th|er)?"  # an ordinal ending, as in 1st or the French 1er
     r"([-/., ]*)(?:de )?"  # the punctuation, and the "de" of "5 de enero de 2026"

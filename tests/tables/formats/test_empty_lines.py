@@ -38,6 +38,11 @@ def test_a_quoted_cell_keeps_its_empty_lines(tmp_path):
     assert read_ages(Source.of(tmp_path / "rows.csv", FileFormat(multiline=True))) == ["a\n,\nb"]
 
 
+def test_a_quoted_cell_may_start_with_a_line_break(tmp_path):
+    (tmp_path / "rows.csv").write_text('age,note\n"\nleft",1\n')
+    assert read_ages(Source.of(tmp_path / "rows.csv", FileFormat(multiline=True))) == ["\nleft"]
+
+
 def test_the_gap_above_a_workbooks_note_has_no_rows(tmp_path):
     write_workbook(tmp_path / "rows.ods", {"rows": [["age", "died"], [0.0, 0.0], *[["", ""]] * 400, ["", "Checked"]]})
     assert read_ages(tmp_path / "rows.ods") == ["0", ""]
