@@ -10,25 +10,24 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedbucket.learners.neural.data.classes import LABELS
-from fedbucket.learners.neural.data.structures import is_list_of_dicts, list_leaves
+from fedbucket.learners.neural.data.structures import differ_by_an_axis, is_list_of_dicts, list_leaves
 
 _LABEL_COLUMN = "label"  # the data sets' usual name for what the models call "labels"
 _ENCODED_COLUMNS = frozenset({"input_ids", "input_features", "input_values", "pixel_values"})
 _CLASS_LOSSES = (nn.CrossEntropyLoss, functional.cross_entropy)
-_ELEMENTWISE_LOSSES = (
-    nn.BCEWithLogitsLoss,
+_BROADCASTING_LOSSES = (
     nn.HuberLoss,
     nn.L1Loss,
     nn.MSELoss,
     nn.PoissonNLLLoss,
     nn.SmoothL1Loss,
-    functional.binary_cross_entropy_with_logits,
     functional.huber_loss,
     functional.l1_loss,
     functional.mse_loss,
     functional.poisson_nll_loss,
     functional.smooth_l1_loss,
 )
+_ELEMENTWISE_LOSSES = (*_BROADCASTING_LOSSES, nn.BCEWithLogitsLoss, functional.binary_cross_entropy_with_logits)
 
 
 def call_on_output(
@@ -37,8 +36,10 @@ def call_on_output(
     """Return `apply(function, output, target)` for a loss or metrics, with the output's logits if it expects a tensor.
 
     PyTorch's own losses get the logits in their layout. Any other function first gets the whole output, because it may
-    read the fields itself.
+    read the fields itself. PyTorch's regression losses never get shapes such as (n, 1) and (n,), which would broadcast.
     """
+    if differ_by_an_axis(output, target) and _is_among(function, _BROADCASTING_LOSSES):
+        target = target.reshape(output.shape)
     if not isinstance(output, Mapping) or "logits" not in output:
         return apply(function, output, target)
     if isinstance(target, Tensor) and _is_among(function, _CLASS_LOSSES):

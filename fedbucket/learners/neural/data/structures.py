@@ -292,3 +292,10 @@ def _pad(tensor: Tensor, row_shape: Sequence[int], value: int) -> Tensor:
     original_region = tuple(slice(0, size) for size in tensor.shape)
     padded[original_region] = tensor
     return padded
+
+
+def differ_by_an_axis(output: Any, targets: Any) -> bool:
+    """Return whether both are tensors whose shapes differ only by axes of length 1, as (n, 1) and (n,) do."""
+    if not isinstance(output, Tensor) or not isinstance(targets, Tensor):
+        return False
+    return output.ndim != targets.ndim and output.squeeze().shape == targets.squeeze().shape

@@ -12,7 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedbucket.learners.neural.data.structures import count_rows, list_leaves, list_tensors, map_tensors, select_rows
+from fedbucket.learners.neural.data.structures import (
+    count_rows,
+    differ_by_an_axis,
+    list_leaves,
+    list_tensors,
+    map_tensors,
+    select_rows,
+)
 
 Loss = Callable[[Any, Any], Tensor]
 
@@ -30,7 +37,7 @@ class BatchMean:
     def __call__(self, loss: Loss, output: Any, targets: Any) -> Tensor:
         if not _has_rows(output, targets):
             return loss(output, targets)
-        if _differ_by_an_axis(output, targets):
+        if differ_by_an_axis(output, targets):
             if self._broadcasts is None:
                 self._broadcasts = _broadcasts(loss, output, targets)
             if self._broadcasts:
@@ -60,12 +67,6 @@ def compares_rows(loss: Loss, output: Any, targets: Any) -> bool:
 def _has_rows(output: Any, targets: Any) -> bool:
     rows = count_rows(targets)
     return all(isinstance(leaf, Tensor) and leaf.shape[:1] == (rows,) for leaf in list_leaves((output, targets)))
-
-
-def _differ_by_an_axis(output: Any, targets: Any) -> bool:
-    if not isinstance(output, Tensor) or not isinstance(targets, Tensor):
-        return False
-    return output.ndim != targets.ndim and output.squeeze().shape == targets.squeeze().shape
 
 
 def _broadcasts(loss: Loss, output: Tensor, targets: Tensor) -> bool:
