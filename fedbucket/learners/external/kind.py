@@ -9,6 +9,7 @@ import numpy as np
 from fedbucket.learners.kind import Description
 from fedbucket.learners.tasks.initial_weights import given_weights, read_metadata
 from fedbucket.learners.tasks.kind import TaskKind
+from fedbucket.learners.tasks.mean_notices import disclose_moment_weights
 from fedbucket.learners.tasks.tensor_roles import list_trained, list_untrained, map_tied_names
 from fedbucket.learners.tasks.training_plan import LINEAR_LAYERS, add_training_plan
 from fedbucket.protocol.errors import TaskError
@@ -70,7 +71,8 @@ class ExternalKind(TaskKind):
         model = "A model that each member trains with its own code"
         if self.settings.metrics.share == "open" or self.settings.metrics.private_score:
             return super().describe()._replace(model=model)
-        return Description(model, ("Only floating-point tensors are uploaded, and no metrics.",))
+        uploads = "Only floating-point tensors are uploaded, and no metrics."
+        return Description(model, (uploads, *disclose_moment_weights(self.settings)))
 
     def load_task(self) -> object:
         raise self._make_training_error()
