@@ -43,11 +43,15 @@ class Absences(Document):
         return Absences(rounds=_add_round(self.rounds, purpose), missed=dict(sorted(missed.items())))
 
     def find_missing(self, purpose: Purpose) -> MissingSites | None:
-        """Return the clients that any one round of this purpose may lack; None if none missed such a round."""
+        """Return the clients that any one round of this purpose may lack; None if none missed such a round.
+
+        The clients that missed the most such rounds come first.
+        """
         missed = {client: rounds[purpose] for client, rounds in self.missed.items() if purpose in rounds}
         if not missed:
             return None
-        return MissingSites(sites=tuple(missed), is_certain=min(missed.values()) == self.rounds.get(purpose))
+        most_first = sorted(missed, key=lambda client: -missed[client])
+        return MissingSites(sites=tuple(most_first), is_certain=min(missed.values()) == self.rounds.get(purpose))
 
     def find_missing_from_fit(self) -> MissingSites | None:
         """Return the clients that missed every fitting round; None if there are none."""

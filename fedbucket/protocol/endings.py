@@ -115,9 +115,11 @@ class RunOutcome:
         return " ".join(sentences) or None
 
     def _describe_rare_answers(self) -> Iterator[str]:
+        shares = {client: answered / asked for client, (answered, asked) in self.rarely_answered.items()}
+        rarest_first = sorted(self.rarely_answered.items(), key=lambda entry: shares[entry[0]])
         clients = [
             f"{client} ({answered} of {asked})"
-            for client, (answered, asked) in self.rarely_answered.items()
+            for client, (answered, asked) in rarest_first
             if client not in self.never_averaged
         ]
         if clients:

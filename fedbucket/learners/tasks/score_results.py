@@ -6,12 +6,14 @@ from typing import Any
 
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.total_sums import RATIO
+from fedbucket.learners.flow_results import name_absentees
 from fedbucket.learners.results.exhibits import CI, Row, Table
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.results.rounding import WITHHELD, describe_count, format_ratio
 from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.learners.tasks.score_estimates import OUT_OF_RANGE, PrivateScore, estimate_score
+from fedbucket.protocol.absences import Absences
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.scoring import read_score_record
 from fedbucket.protocol.settings import FederationSettings
@@ -36,8 +38,14 @@ _MORE_EXAMPLES = (
 )
 
 
-def read_private_score(settings: FederationSettings, metadata: Mapping[str, str]) -> tuple[Evaluation, list[Notice]]:
-    """Return the score and its warnings, from the metadata of a final model of a study with `private_score`."""
+def read_private_score(
+    settings: FederationSettings, metadata: Mapping[str, str], absences: Absences | None = None
+) -> tuple[Evaluation, list[Notice]]:
+    """Return the score and its warnings, from the metadata of a final model of a study with `private_score`.
+
+    Args:
+        absences: the scoring rounds that each site missed; None if the reader may not see them.
+    """
     assert settings.guarantee is not None, "only a private study has scoring rounds"
     record = read_score_record(settings, metadata)
     has_stopped_early = metadata.get("round") != str(settings.rounds)
@@ -51,10 +59,19 @@ def read_private_score(settings: FederationSettings, metadata: Mapping[str, str]
     fewest_sites = min(scored.sites for scored in record.rounds)
     if fewest_sites == len(settings.client):
         return score.evaluation, notices
-    sentence = f"A scoring round had only {fewest_sites} of the {len(settings.client)} sites."
-    detail = "The score weights a site by the rounds that it answered, and the number of examples is withheld."
-    notices.append(Notice("missing-sites", sentence, detail))
+    notices.append(_warn_of_missing_sites(settings, fewest_sites, absences))
     return score.evaluation.model_copy(update={"rows": None, "row_count": None}), notices
+
+
+def _warn_of_missing_sites(settings: FederationSettings, fewest_sites: int, absences: Absences | None) -> Notice:
+    turnout = f"A scoring round had only {fewest_sites} of the {len(settings.client)} sites"
+    detail = (
+        "The score weights a site by the rounds that it answered, and the model may be far worse at a missing site. "
+        "The number of examples is withheld."
+    )
+    if absences is None:
+        return Notice("missing-sites", f"{turnout}.", detail, "The coordinator's `fedbucket status` names the sites.")
+    return Notice("missing-sites", f"{turnout}: {name_absentees(settings, absences, 'scoring rounds')}.", detail)
 
 
 def _warn_of_poor_model(score: PrivateScore) -> Iterator[Notice]:

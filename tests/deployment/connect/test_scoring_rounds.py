@@ -1,6 +1,7 @@
 """`private_score` in rehearsals, scripts, tasks and consortiums."""
 
 import json
+import re
 import runpy
 from dataclasses import replace
 from types import SimpleNamespace
@@ -97,6 +98,25 @@ def test_scripts_send_no_exact_metric_and_take_no_step(tmp_path, capsys, caplog)
     noise = EXAMPLES["west"] * layout.load(federation.bucket.read(str(keys.Answer("loop", "west", 6))))[STATISTICS]
     recorded = json.loads(layout.layout_of(final.content).metadata["score"])["rounds"][-1]
     assert noise.std() * 3**0.5 == pytest.approx(recorded["noise_sd"], rel=0.35)
+
+
+def test_status_and_report_name_the_site_that_the_score_lacks(tmp_path):
+    fedbucket.new_from_model(tmp_path / "loop", build, EXAMPLES, secure_aggregation=False, **SHORT)
+    federation = Federation(tmp_path, edit=lambda text: re.sub(r"quorum = \d", "quorum = 2", text))
+    missed = {"south": [0, 1], "west": [4, 5, 6]}  # rounds 3 to 6 score the model
+
+    def answer(client, round_):
+        if round_.number in missed.get(client, ()):
+            federation.bucket.create(str(keys.Answer("loop", client, round_.number)), b"not an update")
+        else:
+            round_.train(build, draw_rows(EXAMPLES[client]), held_out=draw_rows(100))
+
+    for _ in range(7):
+        federation.answer_round(answer)
+    warning = "only 2 of the 3 sites: west is missing from 3 of 4 scoring rounds."
+    assert warning in run_successfully("status", "--parent", federation.bucket.url)
+    run_successfully("report", "--parent", federation.bucket.url, "--out", tmp_path / "report.html")
+    assert warning in (tmp_path / "report.html").read_text()
 
 
 def test_a_stopped_study_has_no_score(tmp_path, caplog):
