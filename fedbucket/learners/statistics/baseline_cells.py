@@ -7,6 +7,7 @@ of rows. An *unlisted* value is one that a category's agreed levels omit.
 import math
 from collections.abc import Iterator
 from datetime import date
+from statistics import median
 from typing import Any
 
 from fedbucket.learners.results.exhibits import Row, Table
@@ -15,6 +16,7 @@ from fedbucket.learners.results.rounding import NOT_GIVEN, decimals_for, format_
 from fedbucket.learners.results.stored_tables import ESTIMATE_COLUMNS, DataTable
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR
 from fedbucket.wording import SPACE
 
 FOUR_FIFTHS = (
@@ -28,6 +30,7 @@ DIVIDED_PERSONS = (
     "Only the total is a number of persons; to count those who ever have a value, make it an inclusion criterion"
 )
 _REPEATED_PERSONS = "The table counts rows, not persons: a person with several rows is counted several times"
+_LOCATIONS = ("mean", "median", "lower quartile", "upper quartile")
 _ROUNDS_TO_ONE_ROW = 0.5  # an estimated count of at least this is treated as one row or more
 _NONE_CLIPPED = 1e-9  # a share of clipped values up to this counts as 0
 _ROUNDING_TOLERANCE = 1e-6  # in units of the last digit: floating-point error must not widen a printed interval
@@ -162,6 +165,17 @@ class BaselineTable(Document):
             rows,
         )
 
+    def ungroup_years(self, column: str, text: str) -> str:
+        """Return formatted values of a column, without thousands separators if they may be calendar years.
+
+        The values decide, because a year can have any name, and another number of four digits needs no separator.
+        """
+        lines = [line for line in self.lines if line.column == column and line.statistic in _LOCATIONS]
+        values = [cell.value for line in lines for cell in line.cells if isinstance(cell.value, float)]
+        if values and FIRST_YEAR < median(values) < LAST_YEAR:
+            return text.replace(",", "")
+        return text
+
     def has_rows(self, count: Estimate | None) -> bool:
         """Return whether a count of missing or unlisted values is large enough to show its line or group.
 
@@ -233,6 +247,8 @@ class BaselineTable(Document):
                 column = line.column
                 rows.append(Row(column))
             cells = tuple("\n".join(_describe_cell(line, cell)) for cell in line.cells)
+            if line.statistic in _LOCATIONS:
+                cells = tuple(self.ungroup_years(column, cell) for cell in cells)
             rows.append(Row(line.level or line.statistic, cells, is_indented=bool(column)))
         note = f"Below each figure is the 95{SPACE}% interval of its exact value, for privacy noise and binning."
         if not self.exact:
