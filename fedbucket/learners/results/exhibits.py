@@ -42,6 +42,8 @@ class Row:
     Attributes:
         mark: the row's point in the table's forest plot.
         full_label: the label to use in an output that shows the row without its heading.
+        rank: a shortened table keeps the rows of the lowest rank, and of those the first.
+        noun: what the row is, such as "site effect". A shortened table counts the rows that it omits by their noun.
     """
 
     label: str
@@ -50,6 +52,8 @@ class Row:
     is_indented: bool = False
     is_strong: bool = False
     full_label: str | None = None
+    rank: int = 0
+    noun: str = ""
 
 
 @dataclass(frozen=True)
@@ -61,6 +65,7 @@ class Table:
         head: the column headings, starting with that of the row labels. A line break starts a smaller second line.
         axis: if given, the rows' marks are drawn on this axis as a forest plot.
         plotted: the index of the cell whose value each row's mark shows.
+        scope: the rows behind the figures, such as "On 400 test rows". It heads the labels where there is no caption.
     """
 
     name: str
@@ -70,6 +75,7 @@ class Table:
     notes: tuple[str, ...] = ()
     axis: Axis | None = None
     plotted: int = 0
+    scope: str = ""
 
     @property
     def is_forest(self) -> bool:

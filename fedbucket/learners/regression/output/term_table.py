@@ -216,7 +216,36 @@ class TermTable:
         else:
             cells = (self.format_effect(effect), NOT_GIVEN if p_value is None else format_p(p_value))
             mark = Mark(effect.value, *effect.ends)
-        return Row(label, cells, mark, is_indented=full_label is not None, is_strong=is_strong, full_label=full_label)
+        return Row(
+            label,
+            cells,
+            mark,
+            is_indented=full_label is not None,
+            is_strong=is_strong,
+            full_label=full_label,
+            rank=self._ranks[term],
+            noun="site effect" if self.design.is_site_effect(term) else "term",
+        )
+
+    @cached_property
+    def _ranks(self) -> dict[Term, int]:
+        """Each term's `Row.rank`: the main input's strongest term, all other terms by |z|, and then the sites."""
+        terms = sorted(self.coefficients, key=self._measure_evidence, reverse=True)
+        terms.sort(key=self.design.is_site_effect)
+        main = self.design.main_input
+        main_effects = self.main_effects(main) if main else []
+        if main_effects:
+            leading = max(main_effects, key=self._measure_evidence)
+            terms.remove(leading)
+            terms.insert(0, leading)
+        return {term: rank for rank, term in enumerate(terms)}
+
+    def _measure_evidence(self, term: Term) -> float:
+        """Return the absolute value of a term's z statistic; 0 if its interval is withheld."""
+        coefficient = self.coefficients[term]
+        if not coefficient.standard_error:
+            return 0.0
+        return abs(coefficient.estimate) / coefficient.standard_error
 
     def _label(self, name: str) -> str:
         if name == SITE:
