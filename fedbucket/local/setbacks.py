@@ -34,6 +34,7 @@ def warn_of_setbacks(
     final = _combine(comparison.federated, sets)
     if final is None:
         return
+    rows = "the test set" if sets == [_TEST_SET] else "the sites' own held-out rows"
     constant = _combine(comparison.constant, sets)
     initial = _combine(comparison.initial, sets)
     names = metric_order(drop_label_metrics(final.metrics), final.leading_metric)
@@ -45,7 +46,7 @@ def warn_of_setbacks(
 
     for name in names:
         if initial is not None and _is_worse_than_initial(name, final, initial, constant):
-            change = _describe_change(name, final, initial.metrics[name])
+            change = _describe_change(name, final, initial.metrics[name], rows)
             remedy = f"Keep the initial model, or freeze more of its layers. {_suggest_settings(settings)}"
             yield Notice("worsened", f"The final model is worse than before training: {change}.", remedy=remedy)
             break
@@ -57,7 +58,7 @@ def warn_of_setbacks(
             continue
         best_round = (min if is_error(name) else max)(values, key=values.__getitem__)
         if _is_clearly_worse(name, final, values[best_round], constant, _estimate_margin(name, final)):
-            change = _describe_change(name, final, values[best_round])
+            change = _describe_change(name, final, values[best_round], rows)
             sentence = f"The final model is worse than the best one, after {count(best_round, 'round')}: {change}."
             yield Notice("worsened", sentence, remedy=_suggest_settings(settings))
             break
@@ -100,8 +101,8 @@ def _estimate_margin(name: str, scores: Scores) -> float:
     return _STANDARD_ERRORS * deviation / math.sqrt(scores.rows)
 
 
-def _describe_change(name: str, final: Scores, earlier: float) -> str:
-    return f"its {label(name)} went from {metric(name, earlier)} to {metric(name, final.metrics[name])}"
+def _describe_change(name: str, final: Scores, earlier: float, rows: str) -> str:
+    return f"its {label(name)} went from {metric(name, earlier)} to {metric(name, final.metrics[name])} on {rows}"
 
 
 def _suggest_settings(settings: FederationSettings) -> str:

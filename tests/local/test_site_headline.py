@@ -71,7 +71,7 @@ def test_a_large_loss_does_not_hide_another_losing_site(monkeypatch):
     by_site = {site: Gain(gain=gain, low=low, high=high) for site, (gain, low, high) in gains.items()}
     monkeypatch.setattr("fedbucket.reports.content.baselines.gains_of", lambda *_: by_site)
     result = run(simulate(slopes=(1, 1, 1)).iloc[::3], baselines=True)
-    assert re.findall(r"At\s(\w+),\spersonalising", repr(result)) == ["port", "lake"]
+    assert re.findall(r"At\s(\w+),\son\sits\sown\sheld-out\srows,\spersonalising", repr(result)) == ["port", "lake"]
 
 
 def test_small_losses_are_described_neutrally(monkeypatch):
@@ -81,7 +81,10 @@ def test_small_losses_are_described_neutrally(monkeypatch):
     monkeypatch.setattr("fedbucket.reports.content.baselines.average_sites", lambda *_: means)
     result = run(simulate(slopes=(1, 1, 1)).iloc[::3], baselines=True)
     text = " ".join(repr(result).split())
-    assert "At 2 other sites, personalising leaves the AUC at 0.744 (local-only: 0.750)" in text
+    assert (
+        "At 2 other sites, on their own held-out rows, personalising leaves the AUC at 0.744 (local-only: 0.750)"
+        in text
+    )
 
 
 @pytest.mark.parametrize("model", ["additive", "glm"])

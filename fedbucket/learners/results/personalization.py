@@ -25,7 +25,7 @@ def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
         main_metric = metric_order(by_metric, scores["personalized"].leading_metric)[0]
         gain = by_metric[main_metric]
         gain_text = f"the gain in {label(main_metric)} is {format_gain(main_metric, gain)}"
-        yield f"The personalised model is {_phrase_comparison(gain)} {phrase}: {gain_text}."
+        yield f"The personalised model is {_phrase_comparison(gain)} {phrase} on your held-out rows: {gain_text}."
     yield from map(str, warn_of_shape_groups(scores.values()))
 
 

@@ -44,7 +44,8 @@ def warn_of_better_local_model(federated: Scores, local: Scores) -> list[Notice]
     else:
         return []
     values = f"{metric(name, local.metrics[name])}, against {metric(name, federated.metrics[name])}"
-    return [Notice("worsened", f"Your local-only model is {verdict}: its {label(name)} is {values}.", "", PERSONALIZE)]
+    sentence = f"Your local-only model is {verdict} on your held-out examples: its {label(name)} is {values}."
+    return [Notice("worsened", sentence, "", PERSONALIZE)]
 
 
 def merge_own_notices(notices: Sequence[Notice]) -> list[Notice]:
@@ -78,5 +79,6 @@ def merge_site_notices(common: Sequence[Notice], by_site: Mapping[str, Sequence[
     if codes:
         findings = "; ".join(f"{_FINDINGS[code]} at {series(list(misfits[code]))}" for code in codes)
         counts = [f"At {site}: {notice.detail or notice.sentence}" for site, notice in misfits["miscalibrated"].items()]
-        merged.append(Notice(codes[0], f"The federated model is {findings}.", " ".join(counts), PERSONALIZE))
+        sentence = f"On the sites' own held-out examples, the federated model is {findings}."
+        merged.append(Notice(codes[0], sentence, " ".join(counts), PERSONALIZE))
     return merged

@@ -3,9 +3,10 @@
 Both the report's text (`baselines.py`) and its tables (`baseline_exhibits.py`) use them.
 """
 
+from collections.abc import Sequence
 from statistics import fmean
 
-from fedbucket.learners.results.comparison import MODEL_ORDER, metric_order
+from fedbucket.learners.results.comparison import MODEL_ORDER, ClientResult, metric_order
 from fedbucket.reports.content.facts import RunFacts
 from fedbucket.wording import capitalize_first
 
@@ -43,6 +44,19 @@ def describe_test_set(run: RunFacts) -> str:
     if run.test_examples:
         return f"{run.test_examples:,} test rows"
     return "the test rows"
+
+
+def describe_site_rows(run: RunFacts, clients: Sequence[ClientResult], whose: str = "their") -> str:
+    """Return the rows on which these sites' models were scored, such as "their own held-out rows".
+
+    A site without held-out rows is scored on the test set.
+    """
+    own_rows = f"{whose} own held-out rows"
+    if all(client.uses_own_rows for client in clients):
+        return own_rows
+    if any(client.uses_own_rows for client in clients):
+        return f"{own_rows} or else {describe_test_set(run)}"
+    return describe_test_set(run)
 
 
 def describe_split(run: RunFacts) -> str | None:

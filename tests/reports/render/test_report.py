@@ -512,3 +512,21 @@ def test_running_study_shows_its_metrics_so_far() -> None:
     assert "the baselines follow once the run has finished" in report.text
     assert "as reported by the sites" not in report.text
     assert any((figure["aria-label"] or "").startswith("accuracy by round") for figure in report.figures)
+
+
+@pytest.mark.parametrize(
+    ("own_sites", "rows"),
+    [(10, "their own held-out rows"), (0, "449 test rows"), (4, "their own held-out rows or else 449 test rows")],
+)
+def test_a_count_of_sites_names_its_rows(own_sites, rows) -> None:
+    summary, _ = plain()
+    by_client = {}
+    for number, client in enumerate(summary["by_client"]):
+        alone = 0.7 if number < 3 else 0.9
+        metrics = {"alone": {"accuracy": alone}, "federated": {"accuracy": 0.8}}
+        gains = {"accuracy": {"gain": 0.8 - alone}}
+        by_client[client] = {"rows": 10, "own": number < own_sites, "metrics": metrics, "gains": gains}
+    report = page_with_changes(plain(), by_client=by_client)
+    assert read_answer(report).startswith("On 449 test rows")
+    assert f"On {rows}, 3 of 10 sites did better" in report.text
+    assert f"at each site, on {rows.replace('their', 'its')}" in report.text

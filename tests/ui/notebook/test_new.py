@@ -254,7 +254,8 @@ def test_the_comparison_has_its_gains_and_means_as_numbers(frame):
     assert list(alone.gain) == pytest.approx(list(federated.value - alone.value))
     mean = tables["means"].frame().set_index(["metric", "model"]).value["auc", "federated"]
     assert mean == pytest.approx(np.average(federated.value, weights=federated.rows))
-    assert tables["gain-by-site-2"].frame().caption[0] == "Log loss at each site"  # "-2" marks the second metric
+    # "-2" marks the second metric.
+    assert tables["gain-by-site-2"].frame().caption[0] == "Log loss at each site, on its own held-out rows"
 
 
 def test_notices_name_sites_instead_of_temporary_files(frame):
