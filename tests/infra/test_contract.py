@@ -119,6 +119,7 @@ KEYS += [
         keys.Comparison(study, 7),
         keys.MaskingKey(study),
         keys.SigningKey(consortium_of(study)),
+        keys.KeptCard(consortium_of(study), 0),
         keys.Installed(consortium_of(study), 0),
         *(keys.Offer(consortium_of(study), client, "births", 0) for client in (CLIENT, "hospital-ab")),
         keys.KeptOffer(consortium_of(study), "births", 0),

@@ -152,6 +152,15 @@ class SigningKey(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class KeptCard(BaseKey):
+    """In private state: the `number`-th card that a member has signed, which records the size that it declared."""
+
+    pattern = "{consortium}/cards/{number:04d}.json"
+    consortium: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
 class Installed(BaseKey):
     """In private state: the `number`-th record of the tasks that a member's deployment can run."""
 
@@ -311,6 +320,7 @@ ConsortiumKey = (
     | SigningKey
     | Installed
     | Offer
+    | KeptCard
     | KeptOffer
     | Dictionary
     | KeptDictionary

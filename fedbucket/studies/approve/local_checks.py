@@ -32,10 +32,10 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, StoreError
 from fedbucket.protocol.notices import Notice, list_warning_texts
 from fedbucket.protocol.privacy.statement import NOT_NOISED
-from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, Guarantee, Table
 from fedbucket.protocol.weights.file import open_weights
 from fedbucket.protocol.weights.layout import Layout, layout_of
-from fedbucket.studies.approve.declared_size import describe_size_below_card, describe_size_below_rows
+from fedbucket.studies.approve.declared_size import describe_size_below_rows, describe_size_without_rows
 from fedbucket.studies.check.own_labels import compare_own_labels
 from fedbucket.studies.check.preflight import Outcome, Preflight, run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_counts
@@ -45,7 +45,7 @@ from fedbucket.studies.propose.start import first_model
 from fedbucket.studies.propose.storage import note_large_storage
 from fedbucket.tables.blocks.size import count_rows
 from fedbucket.tables.blocks.streaming import needs_streaming
-from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.checks.fitness import Fitness, assess
 from fedbucket.tables.checks.repeats import Repeat, find_repeats
 from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.detect.file_section import place_headings
@@ -65,7 +65,7 @@ class LocalChecks:
     Attributes:
         task_problem: why the deployment cannot run the study's task; None if it can.
         data: "unreadable" if the reviewer cannot read the data, and "unchecked" if the study has no schema, is
-            trained outside fedbucket, needs a table that the member lacks, or declares less than its card.
+            trained outside fedbucket, needs a table that the member lacks, or declares an unusable size.
         details: further findings about the data. They have no noise, so they are left off the approval sheet.
         preflight: the outcome of trying the task on the data; None if the study trains no task.
         notices: the problems and the warnings, the problems first.
@@ -100,7 +100,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         return LocalChecks(task_problem=None, data="unchecked", notices=notices, weights=_count_noised(settings, model))
     task_path = _find_local_task(member, folder, settings)
     table_name = find_table_name(member.client.settings, settings)
-    if table_name is None or describe_size_below_card(member, settings):  # the review reports either as a refusal
+    if table_name is None or describe_size_without_rows(member, settings):  # the review refuses either
         return LocalChecks(task_problem=_check_task(member, folder, settings), data="unchecked")
     client = with_own_codes(member.client.settings.with_table(table_name), settings)
 
@@ -233,8 +233,7 @@ def _check_data(
         # A model that is fitted from sums needs no task file.
         if task_path is not None or settings.uses_sums:
             site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key), task_path)
-        judge = judge_table if settings.uses_dp else assess  # a private study has its own rules for refusing a table
-        fitness = judge(source, settings.table, holdout_key=holdout_key)
+        fitness = _judge_fitness(source, settings.table, settings.guarantee, holdout_key)
         size_problem = describe_size_below_rows(member, settings, fitness.checked)
         if size_problem:
             fitness = replace(fitness, problems=[*fitness.problems, size_problem])
@@ -256,6 +255,13 @@ def _check_data(
         notices=_list_table_notices(findings),
         quartiles=findings.checked.quartiles,
     )
+
+
+def _judge_fitness(source: str, table: Table, guarantee: Guarantee | None, holdout_key: bytes) -> Fitness:
+    """Return how a table fits the schema. A private study has its own rules for refusing a table."""
+    if guarantee is None:
+        return assess(source, table, holdout_key=holdout_key)
+    return judge_table(source, table, holdout_key=holdout_key, protects_site=guarantee.unit == "client")
 
 
 def _add_label_notices(checks: LocalChecks, notices: list[Notice]) -> LocalChecks:

@@ -21,6 +21,7 @@ from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.rows.holdout import HELD_OUT
+from fedbucket.tables.rows.sizes import round_up_count, widen_for_network
 from fedbucket.wording import count, join_first_few, percent, series
 
 _SIZE_TOLERANCE = 0.1  # the share by which a declared size may differ from the true size
@@ -114,6 +115,8 @@ def _declares_whole_table(declared: int, checked: Checked, settings: FederationS
     training_rows = labelled_rows - labelled_rows // HELD_OUT  # one row in HELD_OUT is held out
     smallest = (1 - _SIZE_TOLERANCE) * training_rows
     largest = max((1 + _SIZE_TOLERANCE) * checked.rows, checked.rows + _ROUNDING_STEP)
+    if settings.uses_dp and not settings.uses_sums:  # `start` widens the card, which may already count all rows
+        largest = widen_for_network(round_up_count(max(1, checked.rows)))
     return smallest <= declared <= largest
 
 

@@ -25,6 +25,7 @@ from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.propose.derivation import read_final_model, read_study
 from fedbucket.studies.propose.preparation import FromDraft, PreparedStudy, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.tables.rows.sizes import choose_declared_size
 from fedbucket.ui.console import form_choices, proposals, study_source
 from fedbucket.ui.console.pages import current_party, read_field, render
 from fedbucket.ui.console.study import explain_no_scoring
@@ -303,6 +304,10 @@ def _keep_earlier_sizes(source: DraftSource, members: Members, included: list[st
         if member.id not in included or entry is None:
             continue
         examples_on_card = member.examples or 0
-        if entry.examples > examples_on_card:
-            sizes[f"client.{member.id}.examples"] = entry.examples
+        if entry.examples <= examples_on_card:
+            continue
+        size = entry.examples
+        if source.earlier.uses_dp and not source.earlier.uses_sums:  # an older network declared fewer than all rows
+            size = choose_declared_size(member.examples, size, has_table=True)
+        sizes[f"client.{member.id}.examples"] = size
     return sizes

@@ -10,11 +10,13 @@ from click.testing import CliRunner
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.studies import propose
 from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.cards import record_card
 from fedbucket.client.consortium.private_keys import create_signing_key
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.deployment.runtime.client_side import deployed, member_of
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.invitations import Card
 from fedbucket.protocol.consortium.records import MemberEntry, Members, list_member_lists, read_members
 from fedbucket.protocol.consortium.signatures import verifying_key
 from fedbucket.protocol.settings import FederationSettings, read_client, validate
@@ -108,6 +110,7 @@ class MemberFolders:
         Ledger(state, "data").open("example", "add-or-remove", os.urandom(32))
         key = create_signing_key(state, NAME, os.urandom)
         self.entries.append(MemberEntry(id=client, signing_key=verifying_key(key), examples=self.examples))
+        record_card(state, Card(consortium=NAME, id=ID, member=self.entries[-1]))
         members = Members(consortium=NAME, id=ID, members=tuple(self.entries))
         list_number = len(list_member_lists(self.bucket, NAME))
         self.bucket.create(str(keys.Members(NAME, list_number)), members.to_bytes())

@@ -3,15 +3,18 @@
 import html
 import io
 import re
+from types import SimpleNamespace
 
 import lxml.html
 import pytest
 import tomlkit
+from flask import Flask
 from werkzeug.datastructures import MultiDict
 
-from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.consortium.records import list_studies, read_members
 from fedbucket.protocol.public import read_settings
-from tests.support.studies.member_folders import run
+from fedbucket.ui.console.new_study import _keep_earlier_sizes
+from tests.support.studies.member_folders import TABLE, MemberFolders, run
 from tests.support.ui.hospitals import AGE, DIED, DRAFT, KIDNEY, MONTHS, READMITTED, Hospitals
 from tests.support.ui.visitor import ORIGIN, ConsoleUser, text
 
@@ -275,3 +278,13 @@ def test_prediction_has_pairs_and_site_effects_by_default(hospitals, coordinator
     assert default.site_effects is True
     assert plain.pairs is False
     assert plain.site_effects is False
+
+
+def test_a_network_from_an_older_one_declares_all_rows(tmp_path):
+    grove = MemberFolders(tmp_path, examples=320)
+    roster = [{"id": entry.id, "examples": 360} for entry in grove.entries]  # the default of version 0.10.0
+    earlier = grove.start(table=TABLE | {"model": "logistic", "holdout": "divided"}, client=roster)
+    source = SimpleNamespace(earlier=earlier, table_label="")
+    with Flask(__name__).test_request_context(method="POST"):
+        sizes = _keep_earlier_sizes(source, read_members(grove.bucket, "grove"), ["alder"])
+    assert sizes == {"client.alder.examples": 400}

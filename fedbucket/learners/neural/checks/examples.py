@@ -83,7 +83,11 @@ def list_data_warnings(
         return ["no row has a target that the study accepts. This site still answers every round, and adds only noise"]
     tensors = tensors_of_task(task, dataset)
     guarantee = settings.guarantee
-    warnings = [describe_wrong_count(task, source, len(cast(Sized, dataset)), entry)]
+    actual = len(cast(Sized, dataset))
+    warnings = []
+    declares_upper_bound = settings.in_consortium and settings.uses_dp and settings.table is not None
+    if actual > entry.examples or not declares_upper_bound:  # `check` and `approve` judge whether the bound is loose
+        warnings.append(describe_wrong_count(task, source, actual, entry))
     if tensors:  # None if the examples are loaded on demand, or if the task collates them itself
         warnings.append(describe_unusable_values(task, tensors))
     if guarantee is not None and guarantee.unit == "example":
