@@ -85,6 +85,16 @@ def test_every_readable_sum_has_the_promised_noise(clients: int) -> None:
             assert promised <= smallest_readable_sum(clients, quorum, colluding, t)
 
 
+@pytest.mark.lengthy
+@pytest.mark.parametrize("clients", range(4, 8))
+def test_the_formula_holds_for_more_colluders_than_agreed(clients: int) -> None:
+    for quorum in (clients - 1, clients):
+        t = SecureAggregation().best_threshold(clients, quorum)
+        for colluding in range(2, 2 * t - clients):
+            promised = min_honest_clients(clients, quorum, colluding, t)
+            assert promised <= smallest_readable_sum(clients, quorum, colluding, t)
+
+
 def test_noise_share_and_lattice_step() -> None:
     settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE_DP)
     assert count_honest_clients(settings) == 8
