@@ -11,6 +11,8 @@ from fedbucket.protocol.stores import Store
 def record_card(state: Store, card: Card) -> None:
     """Store a card in private state, where it replaces any earlier card for the consortium."""
     newest = _find_newest(state, card.consortium)
+    if newest is not None and state.read(str(newest)) == card.to_bytes():
+        return
     number = newest.number + 1 if newest else 0
     state.create(str(keys.KeptCard(card.consortium, number)), card.to_bytes())
 
