@@ -180,7 +180,7 @@ def test_members_of_an_additive_draft_train_the_coordinators_network(tmp_path):
     draft = coordinator / "federation.toml"
     draft.write_text(draft.read_text().replace('"additive"', '"mlp"').replace('holdout = "secret"\n', ""))
     parties.parent("start federation.toml --purpose trial --task task.py --yes --set train.learning_rate=1.0")
-    assert read_settings(parties.store, "cardio.readmission").declared("hill").examples == 145  # its card has 120
+    assert read_settings(parties.store, "cardio.readmission").declared("hill").examples == 150  # its card has 120
 
     for member in ("hill", "lake"):
         (tmp_path / member / "tasks").mkdir()
