@@ -3,6 +3,8 @@
 As for a site's table, a `[file]` section declares how the file is written.
 """
 
+from pathlib import PurePath
+
 from fedbucket.client.data import data_source
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Table
@@ -11,7 +13,8 @@ from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.detect.file_section import format_declaration
-from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.formats.sources import Source, with_fixed_codes
+from fedbucket.tables.formats.workbooks import STATISTICAL
 
 
 def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None:
@@ -21,6 +24,10 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
         return None
     download_folder = lease_downloads(run)
     source = data_source(federation.path, local.test, download_folder)
+    has_fixed_sites = any(client.file and client.file.fixed_codes for client in federation.clients.values())
+    reads_codes = has_fixed_sites or not federation.settings.uses_dp
+    if reads_codes and PurePath(local.test).suffix.lower() in STATISTICAL:  # read it as the sites' files are read
+        return with_fixed_codes(Source.of(source, local.file))
     if local.file:
         return Source.of(source, local.file)
     return source

@@ -6,6 +6,7 @@ A local run can read those rows, and uses these curves when its differentially p
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.client.started_reading import keep_started_reading
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.plans import sum_kind_of
@@ -31,7 +32,7 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
     outputs = []
     for name, client in federation.clients.items():
         access = SiteAccess(
-            client,
+            keep_started_reading(client, settings, run.state(name)),
             federation.client_folder,
             lease_downloads(run, client),
             state=run.state(name),

@@ -8,6 +8,7 @@ from typing import Any
 
 from fedbucket.client import consent
 from fedbucket.client.data import client_source
+from fedbucket.client.started_reading import keep_started_reading
 from fedbucket.learners.flow_results import describe_flow, read_absences
 from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.reports.runs.downloads import lease_downloads
@@ -27,7 +28,8 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
 
     counts = Counter[str]()
     for client in federation.clients.values():
-        source = client_source(federation.client_folder, client, lease_downloads(run, client))
+        reading = keep_started_reading(client, settings, run.state(client.id))
+        source = client_source(federation.client_folder, reading, lease_downloads(run, client))
         split = read_split(source, settings.table)
         # A client trains on at most as many rows as it has declared.
         used = min(len(split.training), settings.declared(client.id).examples)

@@ -128,6 +128,7 @@ KEYS += [
         *(keys.Codes(consortium_of(study), client, 1_800_000_000) for client in (CLIENT, "hospital-ab")),
         keys.KeptCodes(consortium_of(study), 1_800_000_000),
         keys.ApprovedCodes(study, 1),
+        keys.ApprovedLabels(study),
         keys.TableApproval(study, 1),
         keys.ApprovedDeclarations(study, 1),
         keys.ReleasedDeclarations(study),

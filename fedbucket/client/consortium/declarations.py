@@ -13,7 +13,7 @@ from typing import Any
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import FileFormat, Table
 
-_SETTINGS_FOR_ALL_COLUMNS = {"value_labels", "labelled_numbers", "row_names"}
+_SETTINGS_FOR_ALL_COLUMNS = {"value_labels", "labelled_numbers", "fixed_codes", "filler_labels", "row_names"}
 _SETTINGS_BY_COLUMN_KIND = {"numeric": {"decimal", "thousands"}, "date": {"date_format"}, "category": {"written_as"}}
 
 

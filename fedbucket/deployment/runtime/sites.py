@@ -8,7 +8,7 @@ from typing import Any
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.consent import require_agreement
-from fedbucket.client.started_reading import keep_started_reading, without_labelled_numbers
+from fedbucket.client.started_reading import is_reading_of, keep_started_reading
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.kinds import kind_of
@@ -81,7 +81,7 @@ class SiteUpdates:
         key = (assignment.settings.sha256, task)
         client = assignment.client or self._access.client  # a study may use another table than the default one
         site = self._sites.get(key)  # read only once, because a concurrent call for another study may replace the dict
-        if site is None or site.access.client not in (client, without_labelled_numbers(client)):
+        if site is None or not is_reading_of(site.access.client, client):
             client = keep_started_reading(client, assignment.settings, self._access.state)
             site = open_site(assignment.settings, replace(self._access, client=client), task)
             self._sites = {key: site}

@@ -245,6 +245,14 @@ class ApprovedCodes(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class ApprovedLabels(BaseKey):
+    """In a client's approval store: a mark that the approver reviewed a study with the setting `fixed_codes` known."""
+
+    pattern = "{federation}/approvals/labels.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
 class TableApproval(BaseKey):
     """In a client's approval store: a table that a person has reviewed for a study. `number` counts from 1."""
 
@@ -327,6 +335,7 @@ ConsortiumKey = (
     | Codes
     | KeptCodes
     | ApprovedCodes
+    | ApprovedLabels
     | TableApproval
     | ApprovedDeclarations
     | ReleasedDeclarations

@@ -55,6 +55,10 @@ class FileFormat(Document):
     """Whether SPSS and Stata codes are read as their labels."""
     labelled_numbers: bool = Field(default=True, exclude_if=lambda keeps: keeps)
     """Whether a labelled cell of such a file can keep its number. See `tables.rows.labelled_numbers`."""
+    fixed_codes: bool = Field(default=False, exclude_if=lambda are_fixed: not are_fixed)
+    """Whether such a file's codes come from a fixed codebook. Only then does a private study look at them."""
+    filler_labels: bool = Field(default=False, exclude_if=lambda are_read: not are_read)
+    """Whether a filler between a scale's labelled points, such as "..", is read like any label despite fixed codes."""
     written_as: Writing | None = Field(None, exclude_if=absent_unless_used)
     decimal: Literal[".", ","] | None = None
     thousands: Literal["", ".", ",", " ", "'"] | None = None
@@ -80,6 +84,11 @@ class FileFormat(Document):
         if mark is not None and mark == info.data.get("decimal"):
             raise ValueError("expected a mark that differs from the decimal mark")
         return mark
+
+    @property
+    def reads_by_label(self) -> bool:
+        """Whether a labelled cell gets its number from its label alone."""
+        return self.labelled_numbers and not self.fixed_codes
 
     def column(self, name: str) -> FileColumn:
         """Return the declaration of an agreed column, or the defaults."""

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from fedbucket.client import consent
 from fedbucket.client.consortium.approvals import find_approval
-from fedbucket.client.consortium.own_codes import with_own_codes
+from fedbucket.client.consortium.approved_reading import with_study_reading
 from fedbucket.client.consortium.tasks import Installed, find_task
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.keys import consortium_of
@@ -47,7 +47,7 @@ def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
         budget = Budget(
             unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=guarantee.epsilon, delta=guarantee.delta
         )
-    return store, with_own_codes(study_settings(member, settings, task, budget), settings)
+    return store, with_study_reading(study_settings(member, settings, task, budget), settings)
 
 
 def open_agreed_study(path: Path, name: str) -> tuple[Store, ClientSettings]:

@@ -11,6 +11,9 @@ from fedbucket.protocol.settings import FileFormat
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
 from fedbucket.protocol.visible import is_visible
 
+# A study may add these settings to a site's own, for itself alone. Written into client.toml, they would apply to all.
+_STUDY_READING = frozenset({"fixed_codes", "filler_labels"})
+
 
 def toml_value(value: Any) -> str:
     """Return a string, number, boolean, list or mapping as one line of TOML, with invisible characters escaped."""
@@ -41,9 +44,14 @@ def column_heading(name: str) -> str:
     return f"[file.columns.{toml_key(name)}]"
 
 
-def format_declaration(declared: FileFormat) -> str:
-    """Return the settings that differ from the defaults as TOML; empty if there are none."""
-    content = declared.model_dump(exclude_defaults=True)
+def format_declaration(declared: FileFormat, *, has_fixed_codes: bool = False) -> str:
+    """Return the settings that differ from the defaults as TOML; empty if there are none.
+
+    `fixed_codes` is written only with `has_fixed_codes`.
+    """
+    content = declared.model_dump(exclude=set(_STUDY_READING), exclude_defaults=True)
+    if has_fixed_codes:
+        content["fixed_codes"] = True
     columns = content.pop("columns", {})
     sections = {"[file]": content}
     sections |= {column_heading(name): settings for name, settings in columns.items()}
@@ -71,7 +79,7 @@ def update_declaration(text: str, declared: FileFormat, table: str = DEFAULT_TAB
     Only settings that differ from the defaults are written. Comments and all other settings are kept.
     """
     document: Any = tomlkit.parse(text)
-    non_defaults = declared.model_dump(mode="json", exclude_defaults=True)
+    non_defaults = declared.model_dump(mode="json", exclude=set(_STUDY_READING), exclude_defaults=True)
     if table != DEFAULT_TABLE:
         _merge(document["tables"][table], {"file": non_defaults})
         return tomlkit.dumps(document)

@@ -45,6 +45,7 @@ class Survey:
         files: the number of files that are surveyed together. The limit on distinct values is divided among them.
         nines: by sampled column, its texts such as "9999". A sample could miss such a code for a missing value.
         label_codes: by column of an SPSS or Stata file, the code of each value label that occurs.
+        with_fillers: the columns of such a file whose points stay apart only with `fixed_codes`.
     """
 
     values: dict[str, Counter[str]]
@@ -59,6 +60,7 @@ class Survey:
     files: int = 1
     nines: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
     label_codes: dict[str, dict[str, str]] = field(default_factory=dict, kw_only=True)
+    with_fillers: set[str] = field(default_factory=set, kw_only=True)
     _rates: dict[str, float] = field(default_factory=dict)  # each column's sampling rate, for a large table
     _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
     _present: dict[str, Counter[str]] = field(default_factory=dict)  # caches the results of `present`
@@ -140,6 +142,8 @@ class Survey:
         """Record what the file declares about a column, and return its cells with any durations in days."""
         if cells.is_category:
             self.categories.add(name)
+        if cells.has_fillers:
+            self.with_fillers.add(name)
         if cells.level_order:
             self.orders.setdefault(name, set()).add(tuple(cells.level_order))
         codes = cells.list_label_codes()
@@ -162,6 +166,10 @@ class Survey:
             counts = self.values[name].items()
             self._present[name] = Counter({text: rows for text, rows in counts if not is_missing(text)})
         return self._present[name]
+
+    def is_partly_labelled(self, name: str) -> bool:
+        """Return whether a column has cells with a value label, and also values without one."""
+        return name in self.label_codes and not self.present(name).keys() <= self.label_codes[name].keys()
 
     def holds_numbers(self, name: str, share: float) -> bool:
         """Return whether the fraction of a column's non-missing cells that are numbers is at least `share`."""

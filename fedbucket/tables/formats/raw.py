@@ -30,11 +30,13 @@ class RawColumn:
         is_category: whether a typed file marks the column as categorical. It is used only to propose a study's schema.
         level_order: the order in which such a file lists the column's values, also only for proposals.
         labels: the value labels of an SPSS or Stata column.
+        has_fillers: whether some of its codes are read as such, because their labels only fill a scale.
     """
 
     is_category = False
     level_order: Sequence[str] = ()
     labels: Sequence[str] = ()
+    has_fillers = False
 
     def __init__(self, cells: Any) -> None:
         self._cells = cells

@@ -1,5 +1,6 @@
 """Find the level that a text names, by its code or by its label in `level_labels`. No other cell is consulted."""
 
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import cached_property, lru_cache
@@ -7,7 +8,8 @@ from typing import Self
 
 from fedbucket.protocol.settings import Category, FileFormat
 from fedbucket.tables.formats.normalising import code_key, level_key, parse_number, tidy_label, tidy_text
-from fedbucket.tables.rows.labelled_numbers import may_mean_no_answer, states_amount
+from fedbucket.tables.formats.value_labels import may_mean_no_answer
+from fedbucket.tables.rows.labelled_numbers import read_stated_amount, states_amount
 
 BOOLEAN_BY_SPELLING = {
     **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
@@ -103,13 +105,17 @@ class LevelIndex:
 
 
 class LevelReader:
-    """Matches one cell with an agreed level, after applying the site's `levels` and the missing-value codes."""
+    """Matches one cell with an agreed level, after applying the site's `levels` and the missing-value codes.
 
-    def __init__(self, name: str, column: Category, declared: FileFormat) -> None:
+    A value label's code counts only if the site declares `fixed_codes`, or if the cell `is_scored` by a finished model.
+    """
+
+    def __init__(self, name: str, column: Category, declared: FileFormat, *, is_scored: bool = False) -> None:
         self.index = LevelIndex.of(column)
         self._renamed = declared.column(name).levels or {}
         self._writing = declared.find_writing(name)
-        self._reads_label_codes = declared.labelled_numbers
+        self._reads_label_codes = declared.labelled_numbers and (declared.fixed_codes or is_scored)
+        self._reads_amounts = declared.reads_by_label
         key_of = self.index.key_of
         self._own_missing = set(map(key_of, (*declared.missing, *declared.column(name).missing))) - {""}
         self._missing = self._own_missing | set(map(key_of, column.missing_codes)) - {""}
@@ -126,8 +132,11 @@ class LevelReader:
         is_missing_code = key in self._missing
         if code is not None and self._reads_label_codes:
             is_missing_code = self._is_missing_label(code, text, is_listed=level is not None)
-            if level is None and states_amount(parse_number(code), text):
+            is_scored_filler = self._reads_amounts and not any(map(str.isalnum, text))
+            if level is None and (is_scored_filler or states_amount(parse_number(code), text)):
                 level = self.index.find_code(code)
+        if code is not None and level is None and self._reads_amounts:
+            level = self._find_amount(text)
         if is_missing_code:  # it becomes an empty cell
             return self.index.find_code(""), ""
         return level, text
@@ -138,6 +147,17 @@ class LevelReader:
         if self._writing == "codes":
             return self.index.find_code(text)
         return self.index.find(text)
+
+    def _find_amount(self, label: str) -> int | None:
+        """Return the level that equals a label's amount, unless the study gives that level another meaning."""
+        amount = read_stated_amount(label)
+        level = None if math.isnan(amount) else self.index.find_code(f"{amount:.15g}")
+        if level is None:
+            return None
+        code = self.index.levels[level]
+        if code in self.index.labels:
+            return level if states_amount(amount, self.index.labels[code]) else None
+        return level if parse_number(code) == amount else None  # 1 is no spelling of "yes" here
 
     def _is_missing_label(self, code: str, label: str, is_listed: bool) -> bool:
         """Return whether a labelled cell is missing. The study's codes need not be those of the file."""

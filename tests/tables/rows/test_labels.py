@@ -1,11 +1,11 @@
-"""A cell is read by its code or its label, and a labelled number keeps its value only on positive evidence."""
+"""A cell is read by its code or its label. With fixed codes, a labelled number keeps its value on positive evidence."""
 
 import numpy as np
 import pandas as pd
 import pyreadstat
 import pytest
 
-from fedbucket.client.started_reading import keep_started_reading
+from fedbucket.client.started_reading import is_reading_of, keep_started_reading
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.settings import Category, ClientSettings, FileFormat, Numeric
@@ -24,8 +24,9 @@ SEX = {"1": "male", "2": "female"}
 SHIFTED = {"1": "0", "2": "1", "3": "2+"}
 
 
-def parse(column, cells, **declared):
-    return parse_raw({"x": column}, RawBlock({"x": cells}, ""), FileFormat(**declared))["x"].values.tolist()
+def parse(column, cells, **settings):
+    declared = FileFormat(fixed_codes=True, **settings)
+    return parse_raw({"x": column}, RawBlock({"x": cells}, ""), declared)["x"].values.tolist()
 
 
 def read_levels(labels, cells, missing_codes=(), **declared):
@@ -171,7 +172,7 @@ def test_a_site_is_told_each_lost_code_with_its_label(tmp_path):
     file = write_spss(tmp_path / "rows.sav", {"age": [*range(20, 60), 999, 90]}, {"age": {999: "Refusal", 90: "90+"}})
     table = make_table(age={"kind": "numeric"})
     (doubt,) = assess(file, table).doubts
-    assert "'age' has 999 = 'Refusal', which" in doubt
+    assert "'age' has 999 = 'Refusal'." in doubt
     assert not assess(Source.of(file, FileFormat(missing=("999",))), table).doubts
 
 
@@ -220,3 +221,15 @@ def test_a_started_study_keeps_its_reading(began_earlier):
     state.create(str(keys.Release(settings.name, 0)), b"sums")
     declared = keep_started_reading(client, settings, state).file or FileFormat()
     assert declared.labelled_numbers != began_earlier
+    assert declared.reads_by_label == (settings.uses_dp and not began_earlier)
+
+
+@pytest.mark.parametrize("fixed_codes", [False, True])
+def test_a_study_that_0_10_0_began_reads_by_code_whatever_the_site_declares(fixed_codes):
+    client = ClientSettings(id="a", data="rows.sav", file=FileFormat(fixed_codes=fixed_codes))
+    settings = table_settings()
+    state = Bucket(Clock())
+    state.create(str(keys.LabelledNumbers(settings.name)), b"{}\n")
+    started = keep_started_reading(client, settings, state)
+    assert started.file == FileFormat(fixed_codes=True, filler_labels=True)
+    assert is_reading_of(started, client)

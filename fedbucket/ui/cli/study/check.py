@@ -9,9 +9,10 @@ from typing import Any
 
 import click
 
-from fedbucket.client.consortium.own_codes import with_own_codes
+from fedbucket.client.consortium.approved_reading import with_study_reading
 from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.holdout_key import preview_holdout_key
+from fedbucket.client.started_reading import with_exact_reading
 from fedbucket.client.table_choice import select_named_table, select_table
 from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.extras import require_extra
@@ -128,9 +129,9 @@ def _check_client(
     settings = find_agreed_settings(path, client, federation)
     _require_checkable_study(settings)
     if table:
-        client = select_named_table(client, table)
+        client = with_exact_reading(select_named_table(client, table), settings)
     else:
-        client = with_own_codes(select_table(client, settings), settings)
+        client = with_study_reading(select_table(client, settings), settings)
     with private_scratch(choose_download_scratch(client)) as cache:
         if settings.table is not None:
             report, lines = _check_table(path, client, settings, cache, fix)
@@ -162,7 +163,7 @@ def _check_table(
         _write_declaration(path, fitness.proposed, client.table_name)
         source = Source.of(source, fitness.proposed)
         fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
-        client = read_client(path).with_table(client.table_name)
+        client = with_study_reading(read_client(path).with_table(client.table_name), settings)
     implausible = list_implausible(fitness.checked, settings.table, declaration_of(source))
     label_notices = compare_own_labels(client, settings)
     conflicts = [notice.line for notice in label_notices if notice.code == "data-unfit"]
