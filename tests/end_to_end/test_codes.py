@@ -1,5 +1,6 @@
 """One table gives the same exact results as codes, as labels, from SPSS and from Stata, also in one consortium."""
 
+import json
 import shutil
 import tomllib
 
@@ -10,10 +11,12 @@ import pytest
 import statsmodels.formula.api as smf
 
 import fedbucket
+from fedbucket.client.consortium.bindings import find_bound_table, list_changes, observe_table
 from fedbucket.client.consortium.own_codes import with_own_codes
 from fedbucket.protocol import keys
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_client
+from fedbucket.studies.members.member_access import open_member
 from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy
@@ -220,3 +223,74 @@ class TestOppositeCodes:
         parties.run("south", "offer client.toml --dictionary codebook.csv --yes")
         client = with_own_codes(read_client(folder / "client.toml"), read_settings(parties.store, "cardio.first"))
         assert client.file.column("age").missing == ("888",)
+
+
+class TestNumberedValues:
+    """The files number the values that occur. The codebook calls the column a number, and lacks their labels."""
+
+    @pytest.fixture
+    def parties(self, tmp_path):
+        self.sites = {"north": "stata", "south": "stata"}
+        for rows, site in enumerate(self.sites, start=200):
+            frame = make_rows(rows)
+            write_site(tmp_path / site, "stata", frame)
+            frame["children"] = pd.Categorical(np.resize(["many", "some"], rows))
+            frame.to_stata(tmp_path / site / "rows.dta", write_index=False)
+        parties, self.seen = form_consortium(tmp_path, self.sites, "--input children --input sex")
+        return parties
+
+    def declare_fixed_codes(self, parties):
+        with (parties.root / "north/client.toml").open("a") as file:
+            file.write("\n[file]\nfixed_codes = true\n")
+
+    def check(self, parties, options=""):
+        return json.loads(parties.run("north", f"check client.toml --json {options}"))
+
+    def test_a_private_study_reads_no_code_until_the_site_declares_them_fixed(self, parties):
+        assert "`fixed_codes = true`" in self.seen["north"]
+        parties.parent("start first/federation.toml --purpose Test --yes")
+        assert "`fixed_codes = true`" in approve(parties, "north", "first")
+        assert self.check(parties)["columns"]["children"]["missing"] == 200
+        self.declare_fixed_codes(parties)
+        assert self.check(parties)["columns"]["children"]["missing"] == 0
+        assert "`fixed_codes` of 'children' was not set" in list_table_changes(parties, "north", "first")[0]
+
+    def test_an_exact_study_never_writes_the_line(self, parties):
+        parties.run(
+            "parent", "new exact --dictionary codebook.csv --target died --model glm --no-privacy --input children"
+        )
+        parties.parent("start exact/federation.toml --purpose Test --yes")
+        assert "only because they lie within" in approve(parties, "north", "exact")
+        assert self.check(parties, "--fix")["columns"]["children"]["missing"] == 0
+        assert "fixed_codes" not in (parties.root / "north/client.toml").read_text()
+        self.declare_fixed_codes(parties)
+        assert list_table_changes(parties, "north", "exact") == []
+
+    def test_an_earlier_approval_neither_applies_nor_compares_the_line(self, parties):
+        parties.parent("start first/federation.toml --purpose Test --yes")
+        approve(parties, "north", "first")
+        (mark,) = (parties.root / "north").rglob("approvals/first/labels.json")
+        mark.unlink()
+        assert self.check(parties)["columns"]["children"]["missing"] == 0
+        self.declare_fixed_codes(parties)
+        assert list_table_changes(parties, "north", "first") == []
+
+
+def list_table_changes(parties, site, study):
+    member = open_member(parties.root / site / "client.toml")
+    settings = read_settings(parties.store, f"cardio.{study}")
+    changes = list_changes(find_bound_table(member, settings.name), observe_table(member, settings), member.folder)
+    return [change for change in changes if "children" in change]
+
+
+def test_join_and_offer_warn_of_an_amount_that_counts_as_missing(tmp_path):
+    sites = {"north": "codes", "south": "codes"}
+    for rows, site in enumerate(sites, start=100):
+        write_site(tmp_path / site, "codes", make_rows(rows))
+    codebook = tmp_path / "south/codebook.csv"
+    codebook.write_text(codebook.read_text().replace("0 = none; 8", "88 = none; 8"))
+    parties, seen = form_consortium(tmp_path, sites)
+    assert "'children' has 88 = 'none'" in seen["south"]
+    assert "states an amount" not in seen["north"]
+    codebook.write_text(codebook.read_text().replace("88 =", "77 ="))
+    assert "'children' has 77 = 'none'" in parties.run("south", "offer client.toml --dictionary codebook.csv --yes")

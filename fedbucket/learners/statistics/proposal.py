@@ -119,7 +119,7 @@ class StatisticsRequest(ModelRequest):
 def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> SchemaProposal:
     """Propose a schema of all suitable columns. A schema needs a target, so if none is given, choose a placeholder."""
     if scope.target is not None:
-        return propose(sites, scope.target, DEFAULT_MODEL, scope.person, groups)
+        return propose(sites, scope.target, DEFAULT_MODEL, scope.person, groups, keeps_levels=True)
     if scope.person == "":  # declares that the table has no person column
         persons = None
     else:
@@ -137,5 +137,5 @@ def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> Schem
         with suppress(RequestError):  # if this column cannot be a target, try the next one
             # A grouping column must stay a category, even if it holds numbers. None infers the task from the values.
             task = "classification" if target in groups else None
-            return propose(sites, target, DEFAULT_MODEL, scope.person, groups, task)
+            return propose(sites, target, DEFAULT_MODEL, scope.person, groups, task, keeps_levels=True)
     raise RequestError("columns", "expected at least one category or number to describe")

@@ -11,6 +11,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.fields import LARGEST
 from fedbucket.tables.formats.normalising import level_key, parse_number, tidy_label, tidy_text
+from fedbucket.tables.rows.labelled_numbers import mentions_amount
 from fedbucket.wording import join_first_few
 
 Kind = Literal["number", "category", "date", "text", "identifier"]
@@ -30,6 +31,8 @@ class Entry:
         minimum, maximum: the limits beyond which a number is impossible. They say nothing about typical values.
         missing_codes: the values that stand for a missing one.
         missing_labels: the labels of those that were levels.
+        assumed_missing: the missing codes that the dictionary does not declare as such, each with its label.
+        non_scores: the levels of a category that are no points of the scale that its dictionary gives limits for.
         reason: why a study leaves the column out; None if it can be an input.
         doubt: what the dictionary leaves unclear, with the remedy. The column is then left out, with a warning.
     """
@@ -50,14 +53,21 @@ class Entry:
     reason: str | None = None
     doubt: str | None = None
     missing_labels: tuple[str, ...] = ()
+    assumed_missing: Mapping[str, str] = field(default_factory=dict, compare=False)
+    non_scores: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def missing_texts(self) -> list[str]:
-        """The missing codes and, for a category, their labels. Markers that every reader knows are left out."""
+        """The missing codes and their labels. Markers that every reader knows are left out.
+
+        A number needs only the labels that a private study would otherwise read as an amount, such as "Never".
+        """
         texts = list(self.missing_codes)
-        if self.kind == "category" and self.missing_labels:
+        if self.missing_labels:
             taken = set(map(level_key, (*self.levels, *self.level_labels.values())))
             words = [label for label in self.missing_labels if math.isnan(parse_number(label))]
+            if self.kind != "category":
+                words = list(filter(mentions_amount, words))
             texts += [label for label in words if level_key(label) not in taken]
         return [text for text in dict.fromkeys(texts) if level_key(text)]
 
@@ -76,6 +86,13 @@ class Entry:
         if level in self.level_labels:
             return f"{level!r} ({self.level_labels[level]})"
         return repr(level)
+
+    def assume_missing(self, codes: Collection[str]) -> "Entry":
+        """Return the entry without these levels, and record those that its dictionary does not declare as missing."""
+        assumed = {code: self.level_labels.get(code, "") for code in codes if code not in self.missing_codes}
+        if not assumed:
+            return self.without_levels(codes)
+        return replace(self.without_levels(codes), assumed_missing={**self.assumed_missing, **assumed})
 
     def without_levels(self, codes: Collection[str]) -> "Entry":
         """Return the entry in which these codes stand for a missing value, and are no levels."""

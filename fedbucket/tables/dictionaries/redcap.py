@@ -23,8 +23,9 @@ from fedbucket.tables.dictionaries.limits import (
     shorten_problem,
 )
 from fedbucket.tables.dictionaries.sheets import Row, Sheet, find_sheet, heading_key
-from fedbucket.tables.dictionaries.typed_values import NO_VALUE, means_missing, parse_limit
+from fedbucket.tables.dictionaries.typed_values import parse_limit
 from fedbucket.tables.formats.normalising import LONGEST_LABEL, parse_number, tidy_label
+from fedbucket.tables.schema.non_answers import NO_VALUE, means_missing
 
 _HEADINGS = {
     "name": ("variable field name", "field name"),
@@ -178,7 +179,7 @@ def _parse_choices(text: str) -> dict[str, str]:
 
 def _with_levels(entry: Entry, labels: Mapping[str, str]) -> Entry:
     entry = replace(entry, kind="category", levels=tuple(labels), level_labels=labels)
-    return entry.without_levels([code for code, label in labels.items() if means_missing(label)])
+    return entry.assume_missing([code for code, label in labels.items() if means_missing(label)])
 
 
 def _name_checkbox(entry: Entry, code: str, choice: str) -> Entry:

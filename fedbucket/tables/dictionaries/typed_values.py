@@ -6,20 +6,13 @@ Each function raises ValueError with what it expected. The caller adds the file 
 import csv
 import math
 import re
-from functools import lru_cache
 
 from fedbucket.tables.dictionaries.limits import MAX_COLUMN_LEVELS
 from fedbucket.tables.formats.normalising import fold_text, parse_number, tidy_text
+from fedbucket.tables.schema.non_answers import means_missing
 
 Limits = tuple[float | None, float | None]
 
-# Labels that say only that a value is missing, and labels of an answer that is no value of a number or an outcome.
-_MISSING = r"missing( value| data)?|not (recorded|available|collected|documented)|no (data|information)|n/?a"
-_NO_ANSWER = (
-    r"unknown|not (known|applicable|asked|done|measured|stated|reported|assessed)|(don'?t|do not) know|refused"
-    r"|declined( to answer)?|no answer|prefer not to (say|answer)"
-)
-NO_VALUE = f"{_MISSING}|{_NO_ANSWER}"
 _MAX_EXPANDED = 100  # the most integers that a range of codes, such as 1-5, may stand for
 _LONGEST_LIMITS = 1000  # characters
 _NUMBER = r"[-+]?(?:\d+(?:[.,' ]\d+)*|\.\d+)(?:e[-+]?\d+)?"
@@ -38,17 +31,6 @@ _CODE = r"[\w.+-]+"
 _EQUALS_LABEL = re.compile(rf"(?P<code>{_CODE}) ?= ?(?P<label>.+)")
 # With any other mark, the code is a number and the label starts with no digit: "18 - 39" is one level.
 _NUMBERED_LABEL = re.compile(r"(?P<code>-?\d+)(?: ?[:,] ?| - |\) | \()(?P<label>[^\d\s].*?)\)?")
-
-
-@lru_cache(1024)  # many columns share their labels
-def means_missing(label: str) -> bool:
-    """Return whether a level's label says only that the value is missing."""
-    return re.fullmatch(_MISSING, fold_text(label)) is not None
-
-
-def means_no_value(label: str) -> bool:
-    """Return whether a level's label says that the value is missing, unknown or refused."""
-    return re.fullmatch(NO_VALUE, fold_text(label)) is not None
 
 
 def parse_limit(text: str, has_decimal_commas: bool = False) -> float:

@@ -1,15 +1,13 @@
 """Tell from a survey whether an SPSS or Stata column with value labels holds numbers, or the points of a scale."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 
-from fedbucket.protocol.notices import Notice
 from fedbucket.tables.detect.survey import Survey
-from fedbucket.tables.formats.normalising import parse_number
+from fedbucket.tables.formats.normalising import level_key, parse_number
 from fedbucket.tables.rows.labelled_numbers import may_be_answer, states_amount
-from fedbucket.wording import join_first_few
+from fedbucket.tables.schema.non_answers import means_no_value
 
-_MAX_LISTED = 8
 _MAX_SCALE_POINTS = 11  # as from 0 to 10
 
 
@@ -32,17 +30,20 @@ def holds_labelled_numbers(survey: Survey, name: str) -> bool:
     return bool(numbers) and name in survey.label_codes and not others
 
 
-def warn_of_emptied_labels(survey: Survey) -> dict[str, Notice]:
-    """Return a warning for each column of numbers whose labelled cells become empty when the table is divided."""
-    notices = {}
+def list_emptied_labels(survey: Survey) -> dict[str, dict[str, str]]:
+    """Return, by column of numbers, the codes and labels of the cells that become empty when the table is divided."""
+    emptied = {}
     for name, codes in survey.label_codes.items():
-        has_plain_numbers = not survey.present(name).keys() <= codes.keys()
-        emptied = [f"{codes[label]} = {label!r}" for label, code in read_number_labels(codes).items() if not code]
-        if emptied and has_plain_numbers and holds_labelled_numbers(survey, name):
-            sentence = f"{name!r} has {join_first_few(emptied, _MAX_LISTED)}, which the sites' files leave empty."
-            remedy = "If it is an answer, write its number without a label."
-            notices[name] = Notice("doubtful-column", sentence, remedy=remedy)
-    return notices
+        if survey.is_partly_labelled(name) and holds_labelled_numbers(survey, name):
+            emptied[name] = {codes[label]: label for label, code in read_number_labels(codes).items() if not code}
+    return emptied
+
+
+def without_non_answers(classes: Sequence[str], labels: Collection[str]) -> list[str]:
+    """Return an outcome's classes without its value `labels` such as "Refused", provided that two remain."""
+    keys = {level_key(label) for label in labels if means_no_value(label)}
+    answers = [level for level in classes if level_key(level) not in keys]
+    return answers if len(answers) >= 2 else list(classes)
 
 
 def is_labelled_scale(survey: Survey, name: str) -> bool:

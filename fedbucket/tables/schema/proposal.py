@@ -30,7 +30,9 @@ from fedbucket.tables.schema.column_kinds import (
     without_range,
 )
 from fedbucket.tables.schema.header_check import require_header_of_names
+from fedbucket.tables.schema.labelled_columns import without_non_answers
 from fedbucket.tables.schema.levels import arrange_levels, find_event, put_last
+from fedbucket.tables.schema.lost_codes import LabelsByColumn
 from fedbucket.tables.schema.persons import (
     Persons,
     describe_repeated_identifiers,
@@ -78,6 +80,8 @@ class SchemaProposal:
         is_count: whether the target's few small integers are treated as a numeric count instead of as classes.
         has_rare_event: whether the event was chosen for being the rarer class.
         class_rows: the number of included rows in each class of the target, once the files have been checked.
+        lost_codes: the codes that count as missing, although the dictionary does not declare that.
+        counted_codes: the labelled codes of a dictionary that count as numbers, although that is only a guess.
     """
 
     table: Table
@@ -94,6 +98,8 @@ class SchemaProposal:
     is_count: bool = field(default=False, kw_only=True)
     has_rare_event: bool = field(default=False, kw_only=True)
     class_rows: Sequence[int] = field(default=(), kw_only=True)
+    lost_codes: LabelsByColumn = field(default_factory=dict, kw_only=True)
+    counted_codes: LabelsByColumn = field(default_factory=dict, kw_only=True)
 
 
 def merge_doubts(first: Mapping[str, str], second: Mapping[str, str]) -> dict[str, str]:
@@ -117,6 +123,7 @@ def propose(
     *,
     requested: Collection[str] = (),
     is_prediction: bool = False,
+    keeps_levels: bool = False,
 ) -> SchemaProposal:
     """Return a schema for the columns that all `files` have.
 
@@ -129,6 +136,7 @@ def propose(
         requested: inputs that the user has named. As categories, they may have any number of levels.
         is_prediction: whether the study predicts its target. A target of small counts is then numeric, and a rare class
             among two classes is the event.
+        keeps_levels: whether a target's value labels such as "Refused" stay classes, for a study that describes them.
 
     Raises:
         TaskError: a file is not a table, or there is no usable target or input.
@@ -150,7 +158,9 @@ def propose(
     content["ignore"] = list(ignored)
     if person_column:
         content["person"] = person_column
-    proposal = _complete_levels(sites, content, counts, requested, is_prediction=is_prediction)
+    proposal = _complete_levels(
+        sites, content, counts, requested, is_prediction=is_prediction, keeps_levels=keeps_levels
+    )
 
     doubtful = _list_doubts(sites, input_counts, content["columns"], target)
     if person is None and person_column is None:  # the search for a person column has chosen none
@@ -166,6 +176,7 @@ def _complete_levels(
     requested: Collection[str],
     *,
     is_prediction: bool,
+    keeps_levels: bool,
 ) -> SchemaProposal:
     """Spell and order the levels in `content`, in place. Return its table, with the facts about those levels."""
     target = content["target"]
@@ -175,6 +186,9 @@ def _complete_levels(
     features = {name: column for name, column in columns.items() if name != target}
     codes = _rank_codes(features, counts, requested)
     unranked_columns = {name: column for name, column in columns.items() if name not in codes}
+    rare = _list_omitted_classes(columns[target].get("levels", ()), target_counts)
+    if "levels" in columns[target] and not keeps_levels:
+        columns[target]["levels"] = without_non_answers(columns[target]["levels"], sites.list_label_texts(target))
     classes = columns[target].get("levels", ())
     _order_levels(sites, unranked_columns, target)
 
@@ -189,7 +203,7 @@ def _complete_levels(
     return SchemaProposal(
         table=validate(Table, content, str(sites.files[0])),
         ignored={},
-        rare=_list_omitted_classes(classes, target_counts),
+        rare=rare,
         unknown=target_counts.absent,
         rare_levels=rare_levels,
         codes=codes,

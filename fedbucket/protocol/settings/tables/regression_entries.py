@@ -19,6 +19,9 @@ from fedbucket.protocol.settings.tables.regression import (
     Regression,
     source_column,
 )
+from fedbucket.wording import join_first_few
+
+_MAX_LISTED_LEVELS = 8
 
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.federation import FederationSettings
@@ -160,7 +163,14 @@ def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
     else:
         is_valid_target = not table.classes
         expected = "a numeric target"
-    if not is_valid_target:
+    target = table.columns[table.target]
+    if glm.family == "binomial" and isinstance(target, Category) and len(target.levels) > 2:
+        levels = join_first_few([repr(target.describe_level(level)) for level in target.levels], _MAX_LISTED_LEVELS)
+        yield (
+            f'table.glm.family: "binomial" expects {expected}, and {table.target!r} has {levels}. If one stands for '
+            "no answer, declare it as missing in the codebook or in the file, or empty its cells"
+        )
+    elif not is_valid_target:
         yield f'table.glm.family: "{glm.family}" expects {expected}, which {table.target!r} is not'
     if glm.exposure is not None and glm.family != "poisson":
         yield 'table.glm.exposure: needs family = "poisson"'

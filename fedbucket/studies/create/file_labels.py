@@ -1,0 +1,159 @@
+"""Settle the value labels and stray texts in the numeric columns of `fedbucket new --from`, and name each guess.
+
+A private study reads a labelled cell by its label alone. The draft therefore lists each label whose number the label
+itself does not state.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.formats.normalising import fold_text, level_key, parse_number, tidy_label, tidy_text
+from fedbucket.tables.formats.value_labels import may_mean_no_answer
+from fedbucket.tables.rows.labelled_numbers import counts_as_code, states_amount
+from fedbucket.tables.rows.number_labels import NumberLabelReader
+from fedbucket.tables.schema.lost_codes import LabelsByColumn, name_counted_codes, name_lost_codes, refuse_lost_amounts
+from fedbucket.tables.schema.non_answers import means_no_value
+from fedbucket.tables.schema.proposal import SchemaProposal
+from fedbucket.tables.schema.sites import Sites
+from fedbucket.tables.schema.value_counts import MIN_PERSONS, count_numbers
+from fedbucket.wording import join_first_few, series
+
+_MAX_LISTED = 8
+_IN_FILE = "in the file, or empty its cells"
+_ANSWER_REMEDY = "If one is an answer, write its number without a label, or draft from a codebook with limits."
+
+
+class _SortedLabels(NamedTuple):
+    """The labels of one numeric column, each by its code.
+
+    Attributes:
+        listed: those that keep their code only if the study lists them.
+        lost: those that count as missing.
+    """
+
+    listed: dict[str, str]
+    lost: dict[str, str]
+
+
+def settle_labels(proposal: SchemaProposal, sites: Sites, emptied: LabelsByColumn, is_private: bool) -> SchemaProposal:
+    """Return the proposal with the labels that its numbers need; raises TaskError if an amount would be lost.
+
+    Args:
+        emptied: the labelled codes that became empty cells when one table was divided into the sites.
+    """
+    table = proposal.table
+    columns = dict(table.columns)
+    lost = {name: labels for name, labels in emptied.items() if name in columns}
+    refuse_lost_amounts("the table", lost, _IN_FILE)
+    counted = {}
+    for name, column in table.columns.items():
+        if not isinstance(column, Numeric) or name not in sites.names or not sites.list_labels(name):
+            continue
+        labels = _sort_labels(sites, name, column, is_private)
+        has_own_numbers = sites.has_unlabelled_cells(name)  # otherwise, the codes may only number the labels
+        if has_own_numbers:
+            refuse_lost_amounts(join_first_few(sites.labels), {name: labels.lost}, _IN_FILE)
+        rows_by_text = sum(sites.values(name), Counter[str]())
+        public = [label for label in labels.lost.values() if has_own_numbers or rows_by_text[label] >= MIN_PERSONS]
+        missing_codes = dict.fromkeys(filter(None, [*column.missing_codes, *map(tidy_label, public)]))
+        columns[name] = column.model_copy(update={"level_labels": labels.listed, "missing_codes": tuple(missing_codes)})
+        lost[name] = {code: label for code, label in labels.lost.items() if label in public}
+        counted[name] = {
+            code: label for code, label in labels.listed.items() if not states_amount(parse_number(code), label)
+        }
+    remedy = "If one is no answer, move its label from `level_labels` to `missing_codes` in federation.toml."
+    notices = (*proposal.notices, *name_lost_codes(lost, _ANSWER_REMEDY), *name_counted_codes(counted, remedy))
+    return replace(proposal, table=_change_columns(table, columns), notices=notices)
+
+
+def settle_outcome(proposal: SchemaProposal, sites: Sites) -> SchemaProposal:
+    """Declare the value labels such as "Refused" that are no classes of the outcome as its missing codes."""
+    table = proposal.table
+    if not table.classes or table.outcome not in sites.names:
+        return proposal
+    outcome = table.columns[table.target]
+    known_keys = set(map(level_key, (*table.classes, *outcome.missing_codes, "")))
+    labels = [tidy_text(label) for label in sites.list_label_texts(table.target) if means_no_value(label)]
+    dropped = [label for label in labels if level_key(label) not in known_keys]
+    if not dropped:
+        return proposal
+    outcome = outcome.model_copy(update={"missing_codes": (*outcome.missing_codes, *dropped)})
+    table = _change_columns(table, {table.target: outcome})
+    sentence = f"Rows with {series(list(map(repr, dropped)))} as {table.target!r} count as missing, and are left out."
+    return replace(proposal, table=table, notices=(*proposal.notices, Notice("proposed-target", sentence)))
+
+
+def _change_columns(table: Table, changed: Mapping[str, Numeric | Category | Date]) -> Table:
+    """Return the table with these columns, unless it has those of a finished model."""
+    has_fitted_columns = table.validation is not None and table.validation.column is None
+    return table if has_fitted_columns else table.model_copy(update={"columns": {**table.columns, **changed}})
+
+
+def _sort_labels(sites: Sites, name: str, column: Numeric, is_private: bool) -> _SortedLabels:
+    reader = NumberLabelReader(name, column, FileFormat())
+    labels = _SortedLabels(listed={}, lost={})
+    for code, label in sites.list_labels(name):
+        number = parse_number(code)
+        by_label = reader.read(label)
+        tidy = tidy_label(label)
+        if counts_as_code(number, label, column.plausible or column.range):
+            if by_label != number and tidy:
+                labels.listed.setdefault(f"{number:.15g}", tidy)
+            continue
+        is_plain_number = not math.isnan(parse_number(label))
+        is_read_by_label = is_private and not math.isnan(by_label) and not sites.has_unlabelled_cells(name)
+        if not is_plain_number and not is_read_by_label:
+            labels.lost[code] = label
+    return labels
+
+
+def name_lost_texts(table: Table, sites: Sites, checked: Sequence[Checked]) -> Iterator[Notice]:
+    """Name the texts among numbers that count as missing, such as "89 or older", if enough rows share them."""
+    parts = []
+    for name, column in table.columns.items():
+        if not isinstance(column, Numeric) or name not in sites.names:
+            continue
+        rows_by_text = sum((Counter(site.strays.get(name, {})) for site in checked), _count_nones(sites, name))
+        frequent = [text for text, rows in rows_by_text.most_common() if rows >= MIN_PERSONS]
+        texts = [repr(text) for text in frequent if not may_mean_no_answer(text)]
+        if texts:
+            parts.append(f"{name!r} has {join_first_few(texts, _MAX_LISTED)}")
+    if parts:
+        sentence = f"These texts among numbers count as missing: {'; '.join(parts)}."
+        remedy = (
+            "If one is an answer, write it as a number in the files, or give it one with `level_labels` in "
+            "federation.toml."
+        )
+        yield Notice("doubtful-column", sentence, remedy=remedy)
+
+
+def _count_nones(sites: Sites, name: str) -> Counter[str]:
+    """Count the cells "None" of a column that starts at 1. They usually mark a missing value, but may be its 0."""
+    labels = sites.list_label_texts(name)
+    nones = Counter[str]()
+    for texts in sites.values(name):
+        nones.update({text: rows for text, rows in texts.items() if fold_text(text) == "none" and text not in labels})
+    if not nones:
+        return nones
+    numbers = set().union(*count_numbers(sites, name))
+    return nones if min(numbers, default=0) == 1 else Counter()
+
+
+def note_fixed_codes(fillers: Mapping[str, Sequence[str]]) -> Iterator[Notice]:
+    """Say why the client.toml of some sites declares `fixed_codes`. `fillers` has each site's columns with fillers."""
+    clients = [client for client, names in fillers.items() if names]
+    if not clients:
+        return
+    names = dict.fromkeys(repr(name) for names in fillers.values() for name in names)
+    yield Notice(
+        "doubtful-column",
+        f"In {series(list(names))}, the labels do not tell all points of the scale apart, so their codes are read.",
+        f"The client.toml of {join_first_few(clients)} therefore declares `fixed_codes = true`, as members must too.",
+        "Remove that line if any codes in a file number the values that occur: ε does not cover such codes.",
+    )

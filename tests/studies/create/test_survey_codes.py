@@ -1,0 +1,180 @@
+"""`new` makes no code of a survey a wrong number: it reads the code rightly, names it, or stops."""
+
+import tomllib
+
+import numpy as np
+import pandas as pd
+import pyreadstat
+import pytest
+
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.dictionaries.scales import list_non_scores
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.rows.parsing import read_blocks
+from tests.support.studies.parties import Parties
+
+ROWS = 600
+SCALE = "1 = sehr schlecht; 2 = schlecht; 3 = mittel; 4 = gut; 5 = sehr gut"
+LINEAR = "--model glm --family gaussian --no-privacy"
+
+
+class Drafts:
+    def __init__(self, root):
+        self.parties = Parties(root)
+        self.folder = root / "parent"
+        self.folder.mkdir(exist_ok=True)
+
+    def from_codebook(self, row, options="--target y", status=0):
+        (self.folder / "codebook.csv").write_text(
+            f"name,type,levels,limits,missing codes\n{row}\ny,yes/no,,,\nz,number,,,\n"
+        )
+        return self.parties.run("parent", f"new study --dictionary codebook.csv {options}", status)
+
+    def from_files(self, cells, labels=None, options="--target y", status=0, files=("a", "b")):
+        frame = pd.DataFrame({"x": np.resize(cells, ROWS), "y": np.arange(ROWS) // 7 % 2, "z": np.arange(ROWS) % 41})
+        names = [f"{name}.{'sav' if labels else 'csv'}" for name in files]
+        for name in names:
+            if labels:
+                pyreadstat.write_sav(frame, self.folder / name, variable_value_labels={"x": labels})
+            else:
+                frame.to_csv(self.folder / name, index=False)
+        return self.parties.run("parent", f"new study --from {' '.join(names)} {options}", status)
+
+    @property
+    def column(self):
+        return tomllib.loads((self.folder / "study/federation.toml").read_text())["table"]["columns"]["x"]
+
+    def read_site(self):
+        """Return the first site's values of x and its warnings, as a private study has them."""
+        table = read_federation(self.folder / "study/federation.toml").table
+        source = Source.of(self.folder / "a.sav", read_client(self.folder / "study/clients/a.toml").file)
+        (block,) = read_blocks(source, table, ["x"])
+        return block["x"].values, assess(source, table).doubts
+
+
+@pytest.fixture
+def drafts(tmp_path):
+    return Drafts(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("codes", "limits", "expected"),
+    [
+        ([1, 2, 3, 4, 5, 8, 9], (None, None), [8, 9]),
+        ([1, 2, 3, 4, 5, 8, 9], (1, 9), [8, 9]),
+        ([1, 2, 3, 4, 5, 6], (1, 5), [6]),
+        ([-9, -8, -7, -1, 1, 2], (None, None), [-9, -8, -7, -1]),
+        ([1, 3, 5, 8, 9], (None, None), [8, 9]),
+        ([0, 25, 50, 75, 100, 999], (None, None), [999]),
+        ([-2, -1, 0, 1, 2, 9], (None, None), [9]),
+        ([-3, -2, -1, 1, 2, 3], (-3, 3), []),
+        ([1, 2, 4, 8], (None, None), []),
+        ([1, 5, 10], (1, 10), []),
+        ([0, 7, 8, 9], (0, 20), []),
+    ],
+)
+def test_codes_beside_a_scale_are_no_scores(codes, limits, expected):
+    assert list_non_scores({str(code): "?" for code in codes}, limits) == list(map(str, expected))
+
+
+@pytest.mark.lengthy
+class TestCodebook:
+    @pytest.mark.parametrize("type_", ["ordinal", "integer"])
+    @pytest.mark.parametrize("limits", ["1 to 5", "", "1 to 9"])
+    def test_refusals_in_any_language_are_missing_and_named(self, drafts, type_, limits):
+        output = drafts.from_codebook(
+            f"x,{type_},{SCALE}; 8 = en tiedä; 9 = ei vastausta,{limits},", f"--target x {LINEAR}"
+        )
+        assert drafts.column["missing_codes"] == ["8", "9"]
+        assert "8 = 'en tiedä' and 9 = 'ei vastausta'" in output
+
+    def test_an_input_that_is_a_number_loses_its_listed_code_outside_the_limits(self, drafts):
+        assert "'x' has 99" in drafts.from_codebook("x,integer,0 = none; 99,0 to 20,")
+        assert drafts.column["missing_codes"] == ["99"]
+
+    def test_a_label_that_states_its_code_stays_a_score(self, drafts):
+        assert "count as" not in drafts.from_codebook("x,integer,90 = 90 or older,18 to 85,")
+        assert "missing_codes" not in drafts.column
+
+    def test_an_unordered_category_keeps_its_levels(self, drafts):
+        drafts.from_codebook("x,category,1 = a; 2 = b; 3 = c; 9 = other,,", "--target x")
+        assert drafts.column["levels"] == ["1", "2", "3", "9"]
+
+    def test_an_ordered_outcome_has_only_the_classes_of_its_scale(self, drafts):
+        assert "ei vastausta" in drafts.from_codebook(f"x,ordinal,{SCALE}; 9 = ei vastausta,,", "--target x")
+        assert drafts.column["levels"] == ["1", "2", "3", "4", "5"]
+
+    def test_a_code_within_the_limits_is_named(self, drafts):
+        assert "8 = 'N.S.'" in drafts.from_codebook("x,integer,0 = none; 8 = N.S.,0 to 20,")
+
+    def test_the_anchors_of_a_scale_are_not_named(self, drafts):
+        assert "count as" not in drafts.from_codebook("x,integer,0 = left; 5 = centre; 10 = right,0 to 10,")
+
+    @pytest.mark.parametrize("label", ["None", "Less than 1 year", "Never"])
+    def test_an_amount_that_would_be_missing_stops_the_draft(self, drafts, label):
+        error = drafts.from_codebook(f"x,integer,88 = {label}; 99 = Refused,1 to 30,", status=1)
+        assert f"'x' has 88 = {label!r}" in error
+        assert "replace the code" in error
+        assert "declare the code as missing" in error
+        assert not (drafts.folder / "study").exists()
+
+    def test_it_does_not_if_the_column_is_unused(self, drafts):
+        assert "88" not in drafts.from_codebook("x,integer,88 = None,1 to 30,", "--target y --model glm --input z")
+
+    def test_a_declared_code_needs_no_message_and_its_label_is_missing_too(self, drafts):
+        assert "888" not in drafts.from_codebook("x,integer,888 = Never,0 to 99,888")
+        assert drafts.column["missing_codes"] == ["888", "Never"]
+
+    def test_an_unknown_third_class_is_named_with_the_remedy(self, drafts):
+        error = drafts.from_codebook("x,category,1 = Yes; 2 = No; 9 = N.C.,,", "--target x --model glm", status=1)
+        assert "9 (N.C.)" in error
+        assert "declare it as missing" in error
+
+
+@pytest.mark.lengthy
+class TestFiles:
+    @pytest.mark.parametrize("model", ["additive", "logistic"])
+    def test_a_private_draft_reads_its_own_file_without_fixed_codes(self, drafts, model):
+        codes = [*range(25), 99]
+        labels = {0: "Less than 1 year", 24: "more than 23", 99: "ei vastausta"}
+        assert "99 = 'ei vastausta'" in drafts.from_files(codes, labels, f"--target y --model {model}")
+        values, doubts = drafts.read_site()
+        np.testing.assert_array_equal(values, np.resize([*range(25), np.nan], ROWS))
+        assert doubts == []
+        assert "fixed_codes" not in (drafts.folder / "study/clients/a.toml").read_text()
+
+    @pytest.mark.parametrize("filler", ["..", " "])
+    def test_fillers_stay_apart_by_the_line_that_new_writes(self, drafts, filler):
+        output = drafts.from_files(range(1, 6), {1: "disagree", 2: filler, 3: filler, 4: filler, 5: "agree"})
+        assert "`fixed_codes = true`" in output
+        assert drafts.column["levels"] == ["disagree", "2", "3", "4", "agree"]
+        values, doubts = drafts.read_site()
+        np.testing.assert_array_equal(values, np.resize(range(5), ROWS))
+        assert doubts == []
+
+    @pytest.mark.parametrize(("files", "option"), [("ab", ""), ("a", "--sites 3")])
+    def test_an_amount_that_would_be_missing_stops_the_draft(self, drafts, files, option):
+        error = drafts.from_files([*range(1, 31), 88], {88: "None"}, f"--target y {option}", status=1, files=files)
+        assert "'x' has 88 = 'None'" in error
+
+    @pytest.mark.parametrize("options", ["--target x --model glm", "--target x", "--time z --event x=Yes"])
+    def test_a_refused_outcome_is_missing(self, drafts, options):
+        output = drafts.from_files([1, 2, 2, 1, 9], {1: "Yes", 2: "No", 9: "Refused"}, f"{options} --no-privacy")
+        assert "Rows with 'Refused'" in output
+        assert drafts.column["levels"] == ["No", "Yes"]
+        assert drafts.column["missing_codes"] == ["Refused"]
+
+    def test_a_labelled_scale_is_no_number_without_its_codebook(self, drafts):
+        labels = {1: "bad", 2: "fair", 3: "good", 9: "Refusal"}
+        error = drafts.from_files([1, 2, 3, 9], labels, f"--target x {LINEAR}", status=1)
+        assert "9 = 'Refusal'" in error
+        assert "--dictionary" in error
+
+    @pytest.mark.parametrize(("text", "first"), [("89 or older", 18), ("None", 1)])
+    @pytest.mark.parametrize("options", ["--target y", "--target x"])
+    def test_a_frequent_text_among_numbers_is_named(self, drafts, text, first, options):
+        assert f"'x' has {text!r}" in drafts.from_files([*map(str, range(first, first + 39)), text], options=options)
+
+    def test_a_rare_text_is_not(self, drafts):
+        assert "Smith" not in drafts.from_files([*map(str, list(range(18, 88)) * 2), "89, see Smith"])
