@@ -1,10 +1,13 @@
 """Bound a run's disk use by pruning the updates of early rounds once all updates exceed a limit."""
 
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Protocol
 
 from fedbucket.deployment.self_hosted import retention
 from fedbucket.protocol import keys
+from fedbucket.protocol.moment_weights import allows_moment_weights
+from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.stores import PrunableStore
 from fedbucket.wording import size
@@ -51,15 +54,16 @@ class DiskLimit:
         estimate.
         """
         models = settings.total_rounds + 1  # with the initial model
+        update_bytes = _estimate_update_bytes(settings, model_bytes)
         # One round more than allowed, because old rounds are pruned only after a new round has closed.
-        stored_rounds = min(settings.total_rounds, self._count_allowed_rounds(model_bytes) + 1)
+        stored_rounds = min(settings.total_rounds, self._count_allowed_rounds(update_bytes) + 1)
         updates = settings.clients_per_round * stored_rounds
-        return model_bytes * (models + updates)
+        return model_bytes * models + update_bytes * updates
 
     def enforce(self, newest: int) -> str | None:
         """Prune the updates of old rounds. Return a note for the user on the first pruning, and otherwise None."""
         model_bytes = self._run.parent.stat(str(keys.Model(self._federation, newest))).size
-        allowed_rounds = self._count_allowed_rounds(model_bytes)
+        allowed_rounds = self._count_allowed_rounds(_estimate_update_bytes(self._settings, model_bytes))
         stored_rounds = newest - self._pruned_below
         if stored_rounds <= allowed_rounds:
             return None
@@ -75,8 +79,12 @@ class DiskLimit:
             f"Keeping all updates would take more than {size(self._keep_bytes)} (keep_bytes in local.toml)"
         )
 
-    def _count_allowed_rounds(self, model_bytes: int) -> int:
-        bytes_per_round = _COPIES_PER_UPDATE * model_bytes * len(self._clients)
+    @cached_property
+    def _settings(self) -> FederationSettings:
+        return read_settings(self._run.parent, self._federation)
+
+    def _count_allowed_rounds(self, update_bytes: int) -> int:
+        bytes_per_round = _COPIES_PER_UPDATE * update_bytes * len(self._clients)
         return max(1, self._keep_bytes // bytes_per_round)
 
     def _prune_below(self, first_kept_round: int) -> None:
@@ -88,3 +96,7 @@ class DiskLimit:
             releases = retention.list_removable_releases(state, parent, self._federation)
             old_releases = [info for round_, info in releases.items() if round_ < first_kept_round]
             retention.prune_releases(state, settings.dataset, old_releases)
+
+
+def _estimate_update_bytes(settings: FederationSettings, model_bytes: int) -> int:
+    return 2 * model_bytes if allows_moment_weights(settings) else model_bytes

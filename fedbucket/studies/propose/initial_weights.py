@@ -21,6 +21,7 @@ from fedbucket.protocol.errors import (
     RunStopped,
     SettingsError,
 )
+from fedbucket.protocol.moment_weights import PLAIN_MEAN
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.earlier_training import follow_origins, trace_origins, warn_of_earlier_training
 from fedbucket.protocol.public import BASE, read_settings
@@ -60,7 +61,11 @@ def continue_training(store: Store, prepared: PreparedStudy) -> tuple[PreparedSt
         raise SettingsError("--continue", [f"{problem}: undo that change, or leave out --continue"])
 
     weights = {name: final_weights[name] for name in layout.load(prepared.model)}
-    model = layout.dump(weights, add_training_plan(settings, weights, layout.layout_of(prepared.model).metadata))
+    initial_metadata = layout.layout_of(prepared.model).metadata
+    metadata = add_training_plan(settings, weights, initial_metadata)
+    if PLAIN_MEAN not in initial_metadata:  # the weights now look pretrained, but the plain mean would bias them again
+        metadata.pop(PLAIN_MEAN, None)
+    model = layout.dump(weights, metadata)
     origin = Origin(source="final", study=earlier.name)
     notices = warn_of_trained_weights(store, settings, origin)
     return replace(prepared, model=model).with_notices(notices), origin
