@@ -22,6 +22,7 @@ from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites, total_noise
 from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, REAL_SITES, load_model
 from benchmarks.tables.skewed_tables import SKEWED_DEVELOPMENT, SKEWED_HELD_OUT
+from benchmarks.tables.unequal_sites import UNEQUAL_SITES
 from fedbucket.learners.prediction.coefficients import Estimates
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.life_table import LifeTable
@@ -35,6 +36,7 @@ _GROUPS = {
     "development": DEVELOPMENT,
     "held-out": HELD_OUT,
     "real-sites": REAL_SITES,
+    "unequal-sites": UNEQUAL_SITES,
     "skewed-development": SKEWED_DEVELOPMENT,
     "skewed-held-out": SKEWED_HELD_OUT,
 }
@@ -200,7 +202,7 @@ def _resample(sites: list[Columns], random: np.random.Generator) -> Columns:
 
 
 def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
-    """Return the share of released intervals, their coverage and median width, and the worst term's coverage."""
+    """Return the share of released intervals, their coverage and widths, and the worst term's coverage."""
     widths = np.concatenate([part.widths.ravel() for part in parts])
     intervals = np.count_nonzero(~np.isnan(widths))
     if not intervals:
@@ -210,6 +212,7 @@ def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
         "given": round(intervals / len(widths), 3),
         "coverage": round(float(covering_intervals / intervals), 3),
         "width": round(float(np.nanmedian(widths)), 2),
+        "narrowest": round(float(np.nanmin(widths)), 2),
     }
 
     terms = []
@@ -238,8 +241,8 @@ def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
 def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out: Path | None) -> None:
     """Print the intervals' coverage and width for each model, and for all models together.
 
-    MODEL names one model or a group of models: "development", "held-out", "real-sites", "skewed-development" or
-    "skewed-held-out". The default is the first two groups.
+    MODEL names one model or a group of models: "development", "held-out", "real-sites", "unequal-sites",
+    "skewed-development" or "skewed-held-out". The default is the first two groups.
     """
     models = {}
     for group in _GROUPS.values():
