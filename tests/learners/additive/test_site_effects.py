@@ -86,6 +86,16 @@ def test_shrinkage_spares_an_unusual_site():
     assert model.predictor.site_effects["s0"] > 1.2
 
 
+def test_tiny_sites_without_events_do_not_run_away():
+    sizes = [3000, 1500, *np.geomspace(200, 7, 18).astype(int)]
+    levels = [-30 if number % 3 == 2 else -3 for number in range(len(sizes))]
+    sites = {f"s{seed}": draw(size, seed, level=levels[seed]) for seed, size in enumerate(sizes)}
+    model, _ = fit_sites(sites)
+    assert max(effect[0] for effect in model.predictor.site_effects.values()) < 1
+    predicted = sum(model.at_site(site).predictor.outputs(rows.values)[:, 1].sum() for site, rows in sites.items())
+    assert predicted == pytest.approx(sum(rows.values["y"].sum() for rows in sites.values()), rel=0.15)
+
+
 def test_evaluation_uses_site_effects_without_a_warning():
     sites = unequal_sites()
     model, _ = fit_sites(sites, noise_sd=0.0)
