@@ -61,6 +61,8 @@ def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table
             columns[name] |= {"centre": centre, "scale": scale}
 
     more = {"version": NEWEST_PRIVATE_VERSION} | more
+    if more.get("site_effects") and kind != "gaussian":
+        more = {"site_penalty": True} | more
     if kind == "survival":
         model = {
             "model": "survival",

@@ -37,6 +37,8 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
             yield "Records were weighted by their inputs, to bound their influence."
         else:
             yield "The scores of extreme records were clipped, to bound their influence."
+        if table.regression.site_penalty and design.sites:
+            yield "A penalty drew the intercepts of small sites towards the mean, and we corrected for its bias."
     yield _describe_intervals(table, is_private)
     site_level = [names.phrase(name) for name in design.list_site_level(is_private) if name in table.features]
     if site_level:

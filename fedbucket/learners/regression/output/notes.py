@@ -7,19 +7,22 @@ that selects the fitting method.
 import math
 from collections.abc import Iterator
 
+import numpy as np
+
 from fedbucket.learners.prediction.coefficients import WARNING, WEIGHTED_ROWS, format_first_names
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.extreme_sites import warn_of_extreme_sites
 from fedbucket.learners.regression.private_fit.clipped import counts_disagree
 from fedbucket.learners.regression.private_fit.long_tails import IGNORED_TAIL, ignores_tail
-from fedbucket.learners.regression.status import Withheld
+from fedbucket.learners.regression.status import FitStatus, Withheld
 from fedbucket.learners.results.flow import CHANGED_ROWS
 from fedbucket.learners.results.partial import describe_missing
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import EXACT_SUMS
 from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.settings.tables.regression import needs_site_penalty
 
 METHOD_NAMES = {  # by family: the usual name, and what is estimated
     "binomial": ("Logistic regression", "odds ratios"),
@@ -39,6 +42,13 @@ SITE_LEVEL = (
     "counts rows would be far too confident"
 )
 ASSUMES_VARIATION = "Intervals assume that an input varies within sites, not between them."
+_UNPENALISED_SITES = Notice(
+    "narrow-intervals",
+    "The intervals may be too narrow.",
+    "The noise hides the effects of several sites, and this study's method lets such effects distort the others.",
+    "Repeat the study with site_penalty = true, which needs fedbucket 0.11.0 at every party.",
+)
+_MANY_HIDDEN_SITES = 3
 _DISPERSION_THRESHOLD = 1.2  # at this dispersion, standard errors are about 10 % too small
 
 
@@ -61,6 +71,8 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
         yield WEIGHTED_ROWS
     elif model.is_noised and ignores_tail(model.table):
         yield IGNORED_TAIL
+    if _may_have_runaway_sites(model):
+        yield _UNPENALISED_SITES
     yield from _describe_missing_sites(model)
     has_all_sites = model.attendance.outcomes is None and model.attendance.rows is None
     if model.is_noised and has_all_sites and counts_disagree(model.table, model.state):
@@ -77,6 +89,18 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
     has_robust_errors = model.is_noised or section.robust or model.table.person  # clustered errors are robust too
     if model.table.family == "poisson" and not has_robust_errors:
         yield from _warn_of_overdispersion(model)
+
+
+def _may_have_runaway_sites(model: RegressionModel) -> bool:
+    """Return whether a fit without `site_penalty` gives intervals, although the noise hides several sites' effects."""
+    section = model.table.regression
+    lacks_penalty = not section.site_penalty and needs_site_penalty(section.model_dump(), model.is_noised)
+    if not lacks_penalty or model.status != FitStatus.CONVERGED:
+        return False
+    is_given = np.array(model.withheld) == Withheld.GIVEN
+    is_site_effect = np.array([model.design.is_site_effect(term) for term in model.design.terms])
+    hidden_sites = np.count_nonzero(is_site_effect & ~is_given)
+    return bool(hidden_sites >= _MANY_HIDDEN_SITES and is_given.any())
 
 
 def _warn_of_short_follow_up(model: RegressionModel) -> Iterator[Notice]:

@@ -10,7 +10,8 @@ A point has `sums.slopes` slopes, followed by the intercept or by a survival mod
 
 The covariance has three parts: the empirical sandwich estimate, the privacy noise, and half the square of the last
 Newton step, which allows for incomplete convergence. Version 3 adds an allowance for the part of the response's long
-tail that clipping may have removed (`long_tails`).
+tail that clipping may have removed (`long_tails`). With a penalty on site effects, the estimate is corrected for that
+penalty, and the square of that correction is added (`site_penalty`).
 
 Numeric inputs are unbounded, so a few clipped rows can bias their slopes without showing in any count. To allow for
 that, the variances from the noise and from the tail are doubled for numeric terms.
@@ -25,6 +26,7 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.private_fit.clipped_newton import Solution
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
+from fedbucket.learners.regression.private_fit.site_penalty import measure_reliance
 from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.regression.status import Withheld
 from fedbucket.learners.sums.learner import State
@@ -38,6 +40,9 @@ LARGEST_ERROR = 0.4
 _LARGEST_TAIL_ERROR = 0.7
 _LARGEST_REACH = 1000.0  # all intervals are withheld if an input has outliers beyond this multiple of its scale
 _MAX_UNMEASURED_SHARE = 0.5  # a share of a term's variance; see `_judge_terms`
+# The largest share of a term's precision that the penalty on site effects may supply.
+_MAX_SITE_RELIANCE = 0.2
+_MAX_INPUT_RELIANCE = 1 / 3
 # A small count with noise is skewed on the log scale. `_widen` therefore multiplies a standard error by
 # 1 + this rate × the standard error × the standard deviation of the noise, up to a limit.
 _WIDENING_RATE = 4.0
@@ -70,6 +75,9 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     to_terms = _to_terms(sums)
     from_balanced = design.from_balanced()
 
+    penalised = solution
+    solution = _correct_for_site_penalty(penalised)
+
     bread = to_terms @ solution.bread  # shape (terms, parameters): maps a whitened score to a step in the terms
     sampling = _sandwich_covariance(bread, solution.meat)
     # A few clipped rows can bias a numeric term unnoticed, so its variance from the noise is doubled.
@@ -79,7 +87,15 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     # Half the square of the last step allows for incomplete convergence.
     unconverged = np.outer(step, step) / 2
     covariance = from_balanced @ (sampling + noise + unconverged) @ from_balanced.T
+    if penalised.site_shrinkage is not None:
+        correction = from_balanced @ to_terms @ (solution.point - penalised.point)
+        covariance = covariance + np.outer(correction, correction)
     withheld = _judge_terms(design, covariance, from_balanced @ step, from_balanced @ bread, solution.unmeasured)
+    if penalised.site_shrinkage is not None:
+        inverse_information = penalised.bread @ fit.whitening
+        reliance = measure_reliance(from_balanced @ to_terms, inverse_information, penalised.site_shrinkage)
+        withheld[design.is_intercept & (reliance > _MAX_SITE_RELIANCE)] = Withheld.NO_INFORMATION
+        withheld[~design.is_intercept & (reliance > _MAX_INPUT_RELIANCE)] = Withheld.INSEPARABLE
 
     # Allow for a long tail of the response. `unseen` is the covariance of the score that clipping may have removed.
     tail_covariance = bread @ solution.unseen @ bread.T * numeric_inflation
@@ -106,6 +122,14 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     point = _shrink(sums, solution, withheld_slopes, slope_covariance)
     withheld = _withhold_dependents(design, state, withheld)
     return publish_point(sums, state, point) | {"model.covariance": covariance, "model.withheld": withheld}
+
+
+def _correct_for_site_penalty(solution: Solution) -> Solution:
+    """Return the solution without the first-order bias of the penalty on site effects."""
+    if solution.site_shrinkage is None:
+        return solution
+    expansion = np.eye(len(solution.point)) + solution.site_shrinkage
+    return solution._replace(point=expansion @ solution.point, bread=expansion @ solution.bread)
 
 
 def _sandwich_covariance(bread: Floats, meat: Floats) -> Floats:

@@ -35,6 +35,12 @@ def choose_version(family: object, is_private: bool) -> int:
     return 2
 
 
+def needs_site_penalty(section: Mapping[str, Any], is_private: bool) -> bool:
+    """Return whether a new study's section gets `site_penalty`. A linear model's information ignores its estimates."""
+    has_slopes = section.get("inputs") != []
+    return is_private and has_slopes and section.get("family") != "gaussian" and section.get("version", 1) != 1
+
+
 class Regression(Document):
     """What generalised linear models and survival models have in common."""
 
@@ -57,6 +63,8 @@ class Regression(Document):
 
     In a draft, "auto" stands for whichever clients the study will have: see `resolve_site_effects`.
     """
+    site_penalty: bool = Field(default=False, exclude_if=lambda is_penalised: not is_penalised)
+    """Whether a private fit keeps the effects of small sites from running away. False is kept for started studies."""
     site_level: tuple[Text, ...] = Field((), exclude_if=lambda names: not names)
     """The columns that vary only between sites, such as a cluster trial's arm. Their terms get no interval."""
     nearly_site_level: tuple[Text, ...] = Field((), exclude_if=lambda names: not names)
@@ -141,6 +149,7 @@ def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
     """Replace `site_effects = "auto"` in unvalidated settings by all clients, or by () if site effects cannot apply.
 
     A draft therefore stays valid when its roster or its privacy changes, and published settings never have "auto".
+    Without site effects, `site_penalty` is removed, because it would only exclude parties with an older version.
     """
     table = content.get("table")
     clients = content.get("client")
@@ -156,15 +165,19 @@ def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
 
     for model in ("glm", "survival"):
         section = table.get(model)
-        if not isinstance(section, dict) or section.get("site_effects") != AUTO:
+        if not isinstance(section, dict):
             continue
-        has_inputs = section.get("inputs") != []  # an omitted list selects all columns
-        is_fitted = table.get("model") == model and has_inputs
-        is_supported = section.get("version", 1) != 1  # version 1, the default, has no site effects
-        is_stratified = model == "survival" and is_exact  # an exact Cox model is stratified by site instead
-        allows_site_effects = is_fitted and is_supported and not is_stratified
-        sites: tuple[str, ...] = ()
-        if allows_site_effects and len(examples) > 1:
-            sites = order_sites(examples)
-        table = table | {model: section | {"site_effects": sites}}
+        if section.get("site_effects") == AUTO:
+            has_inputs = section.get("inputs") != []  # an omitted list selects all columns
+            is_fitted = table.get("model") == model and has_inputs
+            is_supported = section.get("version", 1) != 1  # version 1, the default, has no site effects
+            is_stratified = model == "survival" and is_exact  # an exact Cox model is stratified by site instead
+            allows_site_effects = is_fitted and is_supported and not is_stratified
+            sites: tuple[str, ...] = ()
+            if allows_site_effects and len(examples) > 1:
+                sites = order_sites(examples)
+            section = section | {"site_effects": sites}
+        if section.get("site_penalty") is True and (is_exact or not section.get("site_effects")):
+            section = section | {"site_penalty": False}
+        table = table | {model: section}
     return {**content, "table": table}
