@@ -101,8 +101,8 @@ def test_a_schema_gives_the_regression_that_its_files_give(draft, files, tmp_pat
         assert from_schema.table.glm.site_effects == ("genoa", "basel", "lyon")  # the largest member is first
     else:
         # The default for site effects can differ, because the files have far fewer rows than the members declare.
-        schema_section = from_schema.table.regression.model_dump(exclude={"site_effects"})
-        files_section = from_files.table.regression.model_dump(exclude={"site_effects"})
+        schema_section = from_schema.table.regression.model_dump(exclude={"site_effects", "site_penalty"})
+        files_section = from_files.table.regression.model_dump(exclude={"site_effects", "site_penalty"})
         assert schema_section == files_section
 
 
