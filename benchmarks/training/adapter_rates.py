@@ -17,12 +17,14 @@ from collections.abc import Callable, Sequence
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
 import fedbucket
+from fedbucket.studies.create.methods import LOCAL_ADAMW
 
 RATES = (0.0003, 0.001, 0.003, 0.01)
 TINY_BERT = "google/bert_uncased_L-2_H-128_A-2"
@@ -140,12 +142,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("jobs", nargs="+", choices=JOBS)
     parser.add_argument("--runs", type=int, default=1, help="each with another initial adapter")
+    parser.add_argument("--plain-mean", action="store_true", help="turn train.moment_weights off")
     arguments = parser.parse_args()
     for name, seed in product(arguments.jobs, range(arguments.runs)):
         torch.manual_seed(seed)
         job = JOBS[name]()
         for rate in (None, *RATES):
-            row = {"job": name, "run": seed, "rate": rate or "default", "gain": measure_gain(job, rate)}
+            with patch.dict(LOCAL_ADAMW.train, moment_weights=not arguments.plain_mean):
+                row = {"job": name, "run": seed, "rate": rate or "default", "gain": measure_gain(job, rate)}
             print(json.dumps(row), flush=True)
 
 

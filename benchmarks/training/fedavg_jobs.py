@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,12 @@ from torch.nn import functional
 
 import fedbucket
 from benchmarks.training.fine_tuning import Classifier, load_opinions
+from benchmarks.training.risk_jobs import divide_by_event_rate, read_credit, read_starter, score_event_ratio
 from benchmarks.training.skewed_jobs import SKEWED_JOBS, divide_by_class
+from benchmarks.training.small_jobs import build_mlp
 from examples.pretrained import read_fashion
 from fedbucket.learners.evaluation.concordance import count_concordant
+from fedbucket.studies.create import task as starter_task
 
 Rows = tuple[Tensor, Tensor]
 
@@ -25,7 +29,10 @@ _TOPS = (0, 2, 4, 6)  # the classes of Fashion-MNIST that are segmented
 
 @dataclass(frozen=True)
 class Job:
-    """The data, the model's builder, its loss, score(output, target), and Flower's rates and optimizer."""
+    """The data, the model's builder, its loss, score(output, target), and Flower's rates and optimizer.
+
+    Every score is best at 1.
+    """
 
     sites: dict[str, Rows]
     test: Rows
@@ -37,11 +44,18 @@ class Job:
 
 
 def load_job(name: str, survival: Path | None, seed: int = 0) -> Job:
-    """Return a job. "cox" needs the folder `survival`, and `seed` divides the classes of a skewed job."""
+    """Return a job. "cox" needs the folder `survival`, and `seed` divides the rows of a skewed job or of "events"."""
     if name in SKEWED_JOBS:
         read, build = SKEWED_JOBS[name]
         sites, test = divide_by_class(read(), seed)
         return Job(sites, test, build, nn.CrossEntropyLoss(), _score_accuracy, rates=(0.01, 0.03, 0.1), uses_sgd=True)
+    if name == "starter":
+        loss = nn.CrossEntropyLoss()
+        return Job(*read_starter(), starter_task.model, loss, _score_accuracy, (0.1, 0.3, 1.0), uses_sgd=True)
+    if name == "events":
+        sites, test = divide_by_event_rate(read_credit(), site_size=400, test_size=1500, seed=seed)
+        build = partial(build_mlp, test[0].shape[1], 32, 2)
+        return Job(sites, test, build, nn.CrossEntropyLoss(), score_event_ratio, (0.003, 0.01, 0.03), uses_sgd=True)
     if name == "bert":
         return Job(*load_opinions(), Classifier, nn.CrossEntropyLoss(), _score_accuracy, rates=(3e-5, 1e-4, 3e-4))
     if name == "unet":

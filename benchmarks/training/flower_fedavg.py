@@ -1,7 +1,7 @@
 """Train a job of `fedavg` with Flower's FedAvg strategy, in Flower's environment. Prints JSON.
 
-The clients run in this process, at a constant rate. They use AdamW or, in the skewed jobs, SGD with momentum. The mean
-test score of all runs chooses among three rates.
+The clients run in this process, at a constant rate. They use AdamW or, in the classifiers' jobs, SGD with momentum. The
+mean test score of all runs chooses among three rates.
 """
 
 import json
@@ -78,7 +78,7 @@ def main(name: str, runs: int, survival: Path | None) -> None:
     means = {}
     for rate in jobs[0].rates:
         means[rate] = fmean(_score_run(job, rate, seed) for seed, job in enumerate(jobs))
-    best_rate = max(means, key=means.__getitem__)
+    best_rate = min(means, key=lambda rate: abs(means[rate] - 1))
     print(json.dumps({"mean_by_rate": means, "rate": best_rate, "mean": means[best_rate]}))
 
 

@@ -61,7 +61,7 @@ def _score_numbers(output: Tensor, targets: Tensor) -> Score:
     return Score(float(r2), float(output.mean() / targets.mean()))
 
 
-def _score_classes(output: Tensor, labels: Tensor) -> Score:
+def score_classes(output: Tensor, labels: Tensor) -> Score:
     accuracy = (output.argmax(dim=1) == labels).float().mean()
     return Score(float(accuracy), log_loss=float(functional.cross_entropy(output, labels)))
 
@@ -88,7 +88,7 @@ def _shuffle(count: int) -> Tensor:
     return torch.randperm(count, generator=torch.Generator().manual_seed(1))
 
 
-def _split(inputs: Tensor, targets: Tensor, examples: int = 3000) -> tuple[Rows, Rows]:
+def split_rows(inputs: Tensor, targets: Tensor, examples: int = 3000) -> tuple[Rows, Rows]:
     order = _shuffle(len(targets))
     train = order[:examples]
     test = order[examples : examples + _MAX_TEST_ROWS]
@@ -104,13 +104,13 @@ def build_mlp(*widths: int, is_raw: bool = False) -> nn.Module:
 
 def _make_risk_job(frame: Any, target: str, event: str, is_raw: bool, examples: int) -> Job:
     inputs = encode(frame.drop(columns=target), is_raw)
-    rows = _split(inputs, to_floats(frame[[target]] == event), examples)
+    rows = split_rows(inputs, to_floats(frame[[target]] == event), examples)
     return Job(*rows, partial(build_mlp, inputs.shape[1], 32, 1, is_raw=is_raw), nn.BCEWithLogitsLoss(), _score_risks)
 
 
 def _make_regression_job(frame: Any, target: str, is_raw: bool, hidden: tuple[int, ...] = (32,)) -> Job:
     inputs = encode(frame.drop(columns=target), is_raw)
-    rows = _split(inputs, to_floats(frame[[target]]))
+    rows = split_rows(inputs, to_floats(frame[[target]]))
     return Job(*rows, partial(build_mlp, inputs.shape[1], *hidden, 1, is_raw=is_raw), nn.MSELoss(), _score_numbers)
 
 
@@ -182,7 +182,7 @@ def _ratings() -> Job:
     def score(output: Tensor, targets: Tensor) -> Score:
         return _score_numbers(output[targets > 0], targets[targets > 0])
 
-    return Job(*_split(lecturers, ratings.float(), 2400), partial(_Ratings, frame.d.nunique()), loss, score)
+    return Job(*split_rows(lecturers, ratings.float(), 2400), partial(_Ratings, frame.d.nunique()), loss, score)
 
 
 def read_small_images() -> Rows:
@@ -198,19 +198,19 @@ def _autoencoder() -> Job:
         return nn.Sequential(build_mlp(196, 64, 16), build_mlp(16, 64, 196), nn.Sigmoid())
 
     images, _ = read_small_images()
-    return Job(*_split(images, images), build, nn.MSELoss(), _score_numbers)
+    return Job(*split_rows(images, images), build, nn.MSELoss(), _score_numbers)
 
 
 def _clothes() -> Job:
     images, labels = read_small_images()
-    rows = _split((images - 0.3) / 0.3, labels)
-    return Job(*rows, partial(build_mlp, 196, 32, 10), nn.CrossEntropyLoss(), _score_classes)
+    rows = split_rows((images - 0.3) / 0.3, labels)
+    return Job(*rows, partial(build_mlp, 196, 32, 10), nn.CrossEntropyLoss(), score_classes)
 
 
 def _digits() -> Job:
     images, labels = load_digits(return_X_y=True)
-    rows = _split(to_floats(images) / 16, torch.tensor(labels), 1200)
-    return Job(*rows, partial(build_mlp, 64, 10), nn.CrossEntropyLoss(), _score_classes)
+    rows = split_rows(to_floats(images) / 16, torch.tensor(labels), 1200)
+    return Job(*rows, partial(build_mlp, 64, 10), nn.CrossEntropyLoss(), score_classes)
 
 
 class _AdaptedTop(nn.Module):
@@ -247,8 +247,8 @@ def _art_titles() -> Job:
     tokens = tokenizer(list(frame.title.fillna("")), padding=True, truncation=True, max_length=10, return_tensors="pt")
     with base.encoder.layer[-1].output.register_forward_pre_hook(record_first_token):
         base(**tokens)
-    rows = _split(features[0], torch.tensor(pd.factorize(frame.medium)[0]), 1200)
-    return Job(*rows, partial(_AdaptedTop, base), nn.CrossEntropyLoss(), _score_classes)
+    rows = split_rows(features[0], torch.tensor(pd.factorize(frame.medium)[0]), 1200)
+    return Job(*rows, partial(_AdaptedTop, base), nn.CrossEntropyLoss(), score_classes)
 
 
 JOBS: dict[str, Callable[[], Job]] = {
