@@ -11,7 +11,7 @@ from fedbucket.deployment.self_hosted import deletion, retention
 from fedbucket.protocol.consortium.heartbeats import list_old_heartbeats
 from fedbucket.protocol.consortium.liveness import read_liveness
 from fedbucket.protocol.consortium.records import list_member_lists
-from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.keys import UnmaskRequest, consortium_of
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import newest_model, read_settings
 from fedbucket.protocol.stores import ObjectInfo, PrunableStore, open_store
@@ -39,7 +39,7 @@ def command(
     URL is a shared bucket, or a run folder. The models and the rounds' records are kept, and so is each site's newest
     update until the run finishes, or for good in a consortium's private study. Deletions are recorded first in
     rounds/R/pruned.json. `fedbucket verify` then reports the round as "pruned", because its model cannot be recomputed.
-    Rerun to resume after an interruption.
+    The unmasking requests of those rounds are deleted too. Rerun to resume after an interruption.
 
     --delete also erases old object versions. Only the settings and the decisions stay, and in a consortium's private
     study each site's newest update.
@@ -118,7 +118,8 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
     """Remove the updates of `name` in rounds below `before`, and old heartbeats, after one confirmation."""
     updates_by_round = retention.list_removable_updates(store, name, before) if name else {}
     heartbeats = [info for consortium in consortiums for info in list_old_heartbeats(store, consortium)]
-    if not updates_by_round and not heartbeats:
+    requests = retention.list_removable_requests(store, name, before) if name else []
+    if not updates_by_round and not requests and not heartbeats:
         if name:
             click.echo(
                 f"nothing to remove: no closed round before model {max(before, 0)} has updates that can be pruned"
@@ -127,11 +128,7 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
             click.echo("nothing to remove: no party has more than its newest heartbeat")
         return
 
-    if updates_by_round:
-        description = _describe_updates(updates_by_round)
-        click.echo(f"{description} of {name} in {store.url} would be removed: models and the rounds' records stay")
-    if heartbeats:
-        click.echo(f"{count(len(heartbeats), 'old heartbeat')} would be removed: each party's newest stays")
+    _announce(store, name, updates_by_round, requests, heartbeats)
     if not yes:
         click.confirm("Remove them?", abort=True)
 
@@ -139,11 +136,40 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
         assert name is not None, "only a named study has updates to remove"
         num_removed = retention.prune(store, name, round_, updates)
         click.echo(f"round {round_ + 1:>3}  {num_removed} removed")
+    if name and requests:
+        _remove_requests(store, name, requests)
     if heartbeats:
         num_removed = retention.remove_heartbeats(store, heartbeats)
         click.echo(f"heartbeats  {num_removed} removed")
         if num_removed < len(heartbeats):
             echo_notice(Notice("cloud-setup", "the bucket refuses to delete the others: check your permissions"))
+
+
+def _announce(
+    store: PrunableStore,
+    name: str | None,
+    updates_by_round: Mapping[int, Sequence[ObjectInfo]],
+    requests: Sequence[ObjectInfo],
+    heartbeats: Sequence[ObjectInfo],
+) -> None:
+    if updates_by_round:
+        description = _describe_updates(updates_by_round)
+        click.echo(f"{description} of {name} in {store.url} would be removed: models and the rounds' records stay")
+    if requests:
+        total = size(sum(request.size for request in requests))
+        click.echo(f"{count(len(requests), 'unmasking request')} ({total}) of closed rounds would be removed")
+    if heartbeats:
+        click.echo(f"{count(len(heartbeats), 'old heartbeat')} would be removed: each party's newest stays")
+
+
+def _remove_requests(store: PrunableStore, name: str, requests: Sequence[ObjectInfo]) -> None:
+    num_removed = retention.remove_requests(store, requests)
+    click.echo(f"requests  {num_removed} removed")
+    if num_removed < len(requests):
+        remedy = (
+            f"Get the permission to delete objects under {UnmaskRequest.prefix(federation=name)}, and run this again."
+        )
+        echo_notice(Notice("cloud-setup", "The bucket refuses to delete the unmasking requests.", remedy=remedy))
 
 
 def _describe_updates(updates_by_round: Mapping[int, Sequence[ObjectInfo]]) -> str:
