@@ -14,9 +14,9 @@ from fedbucket.protocol.versions import is_older
 from fedbucket.studies.members.liveness_text import describe_age
 from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.monitor.spending import TableSpending, sum_spending
-from fedbucket.studies.monitor.status_text import OVERDUE, format_wait
+from fedbucket.studies.monitor.status_text import OVERDUE
 from fedbucket.ui.console.study_rows import is_held_up
-from fedbucket.wording import count, join_first_few
+from fedbucket.wording import count, format_wait, join_first_few
 
 # The noun that the console shows for each value of `blocking.awaited` in a study's status.
 _AWAITED = {"decision": "decision", "heartbeat": "heartbeat", "update": "update", "shares": "unmasking answer"}

@@ -108,7 +108,9 @@ def test_many_clients_are_grouped_by_state_late_ones_first(
     view = Watch(federation.parent_bucket, "orchard", None).poll()
     monkeypatch.setattr(watch, "get_terminal_size", lambda: os.terminal_size((120, 24)))
     first_eight_late = [*clients[:5], *clients[6:9]]
-    assert watch._fit_to_terminal(view).splitlines()[1:] == [
+    lines = watch._fit_to_terminal(view).splitlines()
+    assert lines[1].startswith("Waiting for the update of client-00, ")
+    assert lines[-2:] == [
         "  late        39  " + ", ".join(first_eight_late) + " and 31 more",
         "  uploaded     1  client-05",
     ]
