@@ -57,21 +57,31 @@ def parse_epsilon(written: str) -> float:
 
 def select_study_to_review(member: Member, wanted: str | None, source: str) -> str:
     """Return the full name of the study `wanted`, or by default of the only one that awaits a decision."""
-    # Include the studies that need a newer version of fedbucket, because the member can still decline them.
-    studies = list_own_studies(member.client.settings, with_newer=True)
     if wanted is not None:
+        studies = list_own_studies(member.client.settings, with_newer=True)
         return select_federation(studies, wanted, source, selection_hint="by its full name")
+    waiting = list_waiting_studies(member)
+    if not waiting:
+        raise NotFound(describe_no_study(member))
+    return select_federation(waiting, wanted=None, source=source, selection_hint="with --study")
+
+
+def list_waiting_studies(member: Member) -> list[str]:
+    """Return the studies that await the member's decision, also those that it can only decline without an upgrade."""
     waiting = []
-    for name in studies:
+    for name in list_own_studies(member.client.settings, with_newer=True):
         if find_approval(member, name) is None and is_waiting(study_store(member, name), name):
             waiting.append(name)
-    if not waiting:
-        message = f"no study waits for a decision of {member.id}: `fedbucket studies` lists all."
-        # A `relayed` member sees only the studies that its cloud function has copied from the parent bucket.
-        if any(membership.relayed for membership in member.client.settings.consortium):
-            message += " A new study appears after the next sweep of your site's cloud function."
-        raise NotFound(message)
-    return select_federation(waiting, wanted=None, source=source, selection_hint="with --study")
+    return waiting
+
+
+def describe_no_study(member: Member) -> str:
+    """Say that no study awaits the member."""
+    message = f"no study waits for a decision of {member.id}: `fedbucket studies` lists all."
+    # A `relayed` member sees only the studies that its cloud function has copied from the parent bucket.
+    if any(membership.relayed for membership in member.client.settings.consortium):
+        message += " A new study appears after the next sweep of your site's cloud function."
+    return message
 
 
 def require_undecided(member: Member, study: str) -> None:

@@ -15,8 +15,8 @@ Topic = Literal["unchecked-data", "partial", "no-privacy"]
 ASK_FOR_BUDGET = "Total ε to grant for this unit, over all studies"
 ASK_FOR_FINGERPRINT = (
     "The member list is new. Hear from every member, because only that reveals a site that the coordinator invented. "
-    "Ask each of the other members, not the coordinator, for the fingerprint that `fedbucket approve --show` prints "
-    "for them"
+    "One meeting is enough, or one list that all members see and that the coordinator does not control: there, each "
+    "member gives the fingerprint that `fedbucket approve client.toml --show` prints for it"
 )
 ASK_TO_REQUIRE_PRIVACY = (
     "Accept only studies with differential privacy? Then a study without it cannot be approved by mistake"
@@ -85,7 +85,7 @@ def check_fingerprint(review: Review, given: str | None) -> None:
     assert review.members is not None, "a study without a member list has been refused before this"
     if given is None:
         if review.needs_fingerprint:
-            raise ConsentRefused(f"nothing was recorded. {ask_for_fingerprint(review)}, and pass it with --fingerprint")
+            raise ConsentRefused(f"nothing was recorded. {ask_for_fingerprint(review)}. Pass theirs with --fingerprint")
         return
     digits = re.sub(r"[\s-]", "", given).lower()
     if digits != review.members.fingerprint.replace("-", ""):

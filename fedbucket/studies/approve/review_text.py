@@ -197,10 +197,11 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
     others = [client for client in members.signing_keys if settings.entry(client) is None]
     if others:
         yield f"Members outside this study: {join_first_few(others, most_names)}."
-    if not review.needs_fingerprint:
-        yield f"Member list {members.fingerprint}: unchanged since it was confirmed."
-        return
     changes = describe_member_changes(review, most_names)
+    if not review.needs_fingerprint:
+        status = f"it has only lost members ({changes})" if changes else "unchanged"
+        yield f"Member list {members.fingerprint}: {status} since it was confirmed."
+        return
     if review.approval and review.approval.members:  # a refusal records no member list
         status = "confirmed with this approval"
     else:

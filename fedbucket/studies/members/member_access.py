@@ -6,6 +6,7 @@ functions can read the parent bucket, and commands read the copies that the func
 
 import logging
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
@@ -21,11 +22,13 @@ from fedbucket.deployment.runtime.sites import has_encoder_libraries
 from fedbucket.deployment.self_hosted.retention import erase_working_files
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import read_members
 from fedbucket.protocol.errors import FedbucketError, SettingsError, UpgradeNeeded
 from fedbucket.protocol.public import is_stopped
 from fedbucket.protocol.settings import FederationSettings, read_client
 from fedbucket.protocol.stores import Store, exists, open_store
 from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.wording import series
 
 
 def open_member(path: Path) -> Member:
@@ -60,6 +63,18 @@ def study_store(member: Member, study: str) -> Store:
     if member.membership(study).relayed:
         return member.state
     return member.open_parent(study)
+
+
+def describe_fingerprints(member: Member) -> Iterator[str]:
+    """Yield the fingerprint of each consortium's newest member list, as this member sees it."""
+    for membership in member.client.settings.consortium:
+        members = read_members(study_store(member, membership.name), membership.name)
+        if members is not None:
+            yield f"Member list of {membership.name}: {members.fingerprint} ({series(list(members.signing_keys))})."
+        elif membership.relayed:
+            yield f"The member list of {membership.name} arrives with its first study."
+        else:
+            yield f"{membership.name} has no member list yet."
 
 
 def is_waiting(store: Store, study: str) -> bool:

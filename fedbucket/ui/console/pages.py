@@ -27,7 +27,7 @@ REQUEST_LIMIT = UPLOAD_LIMIT + 2**16  # bytes: an upload, and room for the form'
 _CONSOLE_WORDING = {
     r"use --decline (\w+)": r"decline with the reason “\1”",
     r"run `fedbucket withdraw`": "choose Withdraw on its page",
-    r", and pass it with --fingerprint": "",
+    r"\. Pass theirs with --fingerprint": "",
     r"`fedbucket approve --show` prints for them": "their own console or `fedbucket approve --show` shows them",
     r"pass it as --client": "tick its box in the upload form",
     r"review it with `fedbucket approve [^`]* --confirm-table`": "confirm it in the study's review",

@@ -31,6 +31,7 @@ from fedbucket.studies.approve.review_summary import summarize_review
 from fedbucket.studies.approve.review_text import describe_budget, describe_decision, list_sections, review_json
 from fedbucket.studies.members.member_access import (
     describe_confirmation,
+    describe_fingerprints,
     describe_relay,
     open_member,
     read_own_decision,
@@ -126,7 +127,8 @@ def command(
 
     CLIENT is a member's client.toml. The study defaults to the only one that awaits you. Prints a summary, and with
     --show everything. An approval holds for the reviewed table, and reserves the study's privacy cost until the study
-    ends, you withdraw, or the approval expires. Exits with 1 if no decision was recorded, except with --show.
+    ends, you withdraw, or the approval expires. Exits with 1 if no decision was recorded, except with --show, which
+    prints the member list's fingerprint even if no study awaits you.
     """
     _check_options(click.get_current_context().params)
     can_ask = is_interactive() and not as_json
@@ -135,6 +137,11 @@ def command(
 
     with plain_errors(extra="secure", after="`fedbucket studies` shows whether a decision was recorded"):
         member = open_member(client)
+        if show and study is None and not as_json and not decisions.list_waiting_studies(member):
+            _print_sections(
+                {"Studies": [decisions.describe_no_study(member)], "Members": [*describe_fingerprints(member)]}
+            )
+            return
         name = decisions.select_study_to_review(member, study, str(client))
         try:
             settings = refresh_study(member, name)
