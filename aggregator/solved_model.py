@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.protocol.outsiders import OUTSIDERS, parse_outsiders
 from fedbucket.aggregator.strategies.decision import Inputs
 from fedbucket.aggregator.strategies.stripes import Out, discard
 from fedbucket.protocol.absences import ABSENCES, Absences, purpose_of
@@ -29,6 +30,7 @@ from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
 
 TOLERANCE = 1e-6  # relative to an element's magnitude plus the median nonzero magnitude in its tensor
 _ABSOLUTE_TOLERANCE = 1e-9  # for a tensor that is zero apart from rounding
+_CARRIED = (TABLE, PRIVACY, OUTSIDERS)  # the metadata that every model takes from model 0
 
 
 @dataclass(frozen=True)
@@ -99,10 +101,12 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
             raise SumNormExceeded(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
 
     noise_sd = noise_sd_per_client * math.sqrt(len(inputs.members))
-    present_share_of_rows = sum(declared_row_counts) / sum(entry.examples for entry in settings.client)
+    outsiders = parse_outsiders(inputs.model.layout.metadata)
+    starters = [entry for entry in settings.client if entry.id not in outsiders]
+    present_share_of_rows = sum(declared_row_counts) / sum(entry.examples for entry in starters)
     present = {member.record.client for member in inputs.members}
-    absent = sorted(set(settings.roster) - present)
-    return Total(values, noise_sd, present_share_of_rows, totals_by_client, tuple(absent))
+    absent = sorted({entry.id for entry in starters} - present)
+    return Total(values, noise_sd, present_share_of_rows, totals_by_client, tuple(absent), outsiders)
 
 
 def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mapping[str, str]) -> SolvedModel:
@@ -112,7 +116,7 @@ def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mappi
 
     # Carry over the schema and privacy statement of model 0. Otherwise, a version that words the statement differently
     # would recompute other bytes, and verification would fail.
-    new_metadata = {name: text for name, text in inputs.model.layout.metadata.items() if name in (TABLE, PRIVACY)}
+    new_metadata = {name: text for name, text in inputs.model.layout.metadata.items() if name in _CARRIED}
     new_metadata.update(metadata)
     if total:
         new_metadata[SUM_DIGEST] = sha256(total.values.astype("<f8").tobytes())
@@ -129,7 +133,8 @@ def _add_absences(inputs: Inputs, summary: Summary) -> Absences:
     else:
         absences = Absences()
     purpose = purpose_of(find_kind(inputs.settings).plan, summary.round)
-    return absences.after_round(purpose, inputs.settings.roster, summary.averaged)
+    starters = set(inputs.settings.roster).difference(parse_outsiders(inputs.model.layout.metadata))
+    return absences.after_round(purpose, sorted(starters), summary.averaged)
 
 
 def _unmask(inputs: Inputs, sum_round: SumRound) -> NDArray[np.float64]:

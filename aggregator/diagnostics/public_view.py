@@ -7,6 +7,7 @@ summaries in `rounds/`, on which the full status of `inspection` is based.
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
+from fedbucket.protocol.outsiders import read_outsiders
 from fedbucket.aggregator.diagnostics.inspection import AnswerStatus, Status
 from fedbucket.protocol import keys
 from fedbucket.protocol.attendance import read_turnout
@@ -93,7 +94,9 @@ def public_outcome(
     update was uploaded and not rejected. Nor can it read the round summaries, so this outcome does not report void
     rounds at the end, or a model that never changed.
     """
-    causes = {client: _explain_never_averaged(store, settings, client, rounds, reason) for client in clients}
+    outsiders = read_outsiders(store, settings)
+    starters = [client for client in clients if client not in outsiders]
+    causes = {client: _explain_never_averaged(store, settings, client, rounds, reason) for client in starters}
     never_averaged = {client: cause for client, cause in causes.items() if cause}
     kind = find_kind(settings)
     fitted = kind.is_fitted(store, rounds)
@@ -101,7 +104,7 @@ def public_outcome(
     return RunOutcome(
         rounds,
         reason,
-        settings.roster,
+        [client for client in settings.roster if client not in outsiders],
         never_averaged,
         fitted=fitted,
         problem=problem,

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from fedbucket.protocol.absences import Absences, MissingSites, parse_absences
 from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.outsiders import parse_outsiders
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.protocol.privacy.statement import privacy_statement
@@ -40,6 +41,7 @@ class TableModelFile:
         absences: how many rounds each client has missed.
         missing_by_kind: the clients that the last completed round of each kind lacked. The file does not record this
             either, so a caller with the bucket sets it.
+        outsiders: the members that the study started without.
     """
 
     table: Table
@@ -50,6 +52,7 @@ class TableModelFile:
     personalized_for: str | None = None
     absences: Absences = field(default_factory=Absences)
     missing_by_kind: Mapping[str, MissingSites | None] = field(default_factory=dict)
+    outsiders: tuple[str, ...] = ()
 
     def find_missing(self, kind: str) -> MissingSites | None:
         """Return the clients that the last completed round of a kind lacked, or may have lacked; None if it had all.
@@ -96,4 +99,5 @@ def read_model_file(data: bytes, source: str) -> TableModelFile | None:
         is_personalized=client is not None,
         personalized_for=client,
         absences=parse_absences(metadata, source) or Absences(),
+        outsiders=parse_outsiders(metadata),
     )

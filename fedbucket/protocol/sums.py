@@ -59,9 +59,10 @@ class Total:
     Attributes:
         values: shape (size,), including noise.
         noise_sd: the standard deviation of each element's noise.
-        coverage: the share of all declared rows that these clients hold.
+        coverage: the share of all declared rows that these clients hold, not counting the outsiders' rows.
         parts: each client's own sum, in a study with per-site results.
-        absent: the clients that did not take part.
+        absent: the clients that did not take part in this round.
+        outsiders: the clients that the study started without. They are not among the absent ones.
     """
 
     values: NDArray[np.float64]
@@ -69,6 +70,7 @@ class Total:
     coverage: float = 1.0
     parts: Mapping[str, "Total"] = field(default_factory=dict)
     absent: tuple[str, ...] = ()
+    outsiders: tuple[str, ...] = ()
 
     @property
     def extrapolated(self) -> "Total":

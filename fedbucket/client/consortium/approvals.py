@@ -10,7 +10,7 @@ from fedbucket.client.consortium.expiry import is_expiry_confirmed, note_clock
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium.records import DeclineCode, Departure, DepartureCode, Members
+from fedbucket.protocol.consortium.records import DeclineCode, Departure, DepartureCode, Members, Opening
 from fedbucket.protocol.documents import Document, find
 from fedbucket.protocol.errors import ConsentRefused, InvalidDocument
 from fedbucket.protocol.listing import list_keys
@@ -109,12 +109,21 @@ def has_ended(member: Member, federation: str) -> bool:
 
 
 def poll_has_ended(member: Member, federation: str) -> bool:
-    """Return `has_ended`, after noting the time. An expiry is thus confirmed even if the parent is unreachable."""
+    """Return whether the member needs no key and no reservation for a study any longer.
+
+    The time is noted first, so that an expiry is confirmed even if the parent is unreachable.
+    """
     if is_folder(member.approvals):  # a cloud store confirms it by its own clock
         approval = find_approval(member, federation)
         if approval is not None:
             note_clock(member, federation, approval.expires_at)
-    return has_ended(member, federation)
+    return has_ended(member, federation) or has_started_without(member, federation)
+
+
+def has_started_without(member: Member, federation: str) -> bool:
+    """Return whether the opening that the member keeps leaves it out, as it does if its approval came too late."""
+    opening = find(member.state, str(keys.Opening(federation)), Opening)
+    return opening is not None and opening.outcome == "started" and member.id not in opening.ready
 
 
 def list_vanished_studies(member: Member, consortium: str, published: list[str]) -> list[str]:

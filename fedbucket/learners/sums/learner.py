@@ -207,7 +207,9 @@ class SumLearner(ABC):
         if total is not None:
             largest = _MAX_TOTAL_PER_ROW * (self.study.rows + total.noise_sd)
             values = np.clip(total.values, -largest, largest) / ROW_NORM
-            total = Total(values, total.noise_sd / ROW_NORM, total.coverage, absent=total.absent)
+            total = Total(
+                values, total.noise_sd / ROW_NORM, total.coverage, absent=total.absent, outsiders=total.outsiders
+            )
         return self.sanitize({**state, **self.step(round_, state, total)})
 
     def sanitize(self, state: State) -> State:

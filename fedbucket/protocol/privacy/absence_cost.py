@@ -24,6 +24,15 @@ def describe_absence_cost(settings: FederationSettings) -> str:
     return f"{tolerance}, which costs {noise_ratio - 1:.0%} more noise"
 
 
+def describe_needed_approvals(settings: FederationSettings) -> str:
+    """Return a sentence on how many members must approve a study, and so whether one of them can prevent it."""
+    members = len(settings.client)
+    needed = settings.needed_to_start
+    if needed == members:
+        return "Every member must approve."
+    return f"{needed} of the {members} members must approve, so it can start without one that declines."
+
+
 def warn_of_exposing_absence(settings: FederationSettings) -> list[Notice]:
     """Return a warning if a study without noise lets the parent subtract two sums that differ by one site."""
     sites = len(settings.client)

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.rounding import format_percent, format_spent
 from fedbucket.protocol.notices import Notice, list_warning_texts, without_repeats
-from fedbucket.protocol.privacy.absence_cost import describe_absence_cost
+from fedbucket.protocol.privacy.absence_cost import describe_absence_cost, describe_needed_approvals
 from fedbucket.protocol.privacy.promise import TotalEpsilon, state_total_epsilon
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
@@ -179,6 +179,8 @@ def _describe_updates(settings: FederationSettings) -> SummaryLine:
     times = {1: "once", 2: "twice"}.get(rounds, f"{rounds} times")
     absences = capitalize_first(describe_absence_cost(settings))
     notes: tuple[str, ...] = (f"The coordinator sees {_describe_visible_updates(settings)}.", f"{absences}.")
+    if settings.needed_to_start < len(settings.client):
+        notes += (describe_needed_approvals(settings),)
     if settings.metrics.share == "open":
         notes += ("Our metrics also leave, without noise.",)
     if settings.metrics.private_score:

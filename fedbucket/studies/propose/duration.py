@@ -5,11 +5,12 @@ from math import ceil
 
 from fedbucket.deployment.runtime.job_polling import LONG_WAIT, LONGEST_PAUSE
 from fedbucket.deployment.runtime.timer_polling import TIMER_INTERVAL
+from fedbucket.protocol.attendance import TOLERATED_MISSES, allows_absences
 from fedbucket.protocol.consortium.heartbeats import Presence
 from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.versions import is_older
-from fedbucket.wording import count, join_first_few
+from fedbucket.wording import count, format_wait, join_first_few
 
 _MAX_MINUTES = 120  # a longer duration is given in hours
 # `benchmarks.study_time` measures a step between functions. More sites, or an earlier version, make it slower.
@@ -46,6 +47,23 @@ def describe_duration(settings: FederationSettings, liveness: Liveness | None = 
     if "timer" in triggers:
         return f"{duration}; timers can add {_format_seconds(TIMER_INTERVAL)}"
     return duration
+
+
+def describe_delays(settings: FederationSettings) -> str:
+    """Return what an absent site and a silent member add to the duration; empty if the study needs all of them."""
+    sentences = []
+    if allows_absences(settings):
+        deadline = format_wait(settings.round.deadline)
+        sentences.append(
+            f"Each site that drops out holds up to {TOLERATED_MISSES} rounds for their deadline of {deadline}, and is "
+            "then skipped until it returns."
+        )
+    if settings.study is not None and settings.needed_to_start < len(settings.client):
+        sentences.append(
+            f"A member that neither approves nor declines delays the start by {format_wait(settings.study.wait)}. To "
+            "shorten that, and the wait for a quorum, pass --set study.wait=DURATION, such as 3d."
+        )
+    return " ".join(sentences)
 
 
 def explain_duration(settings: FederationSettings) -> str:

@@ -19,6 +19,7 @@ from fedbucket.studies.monitor.spending import TableSpending, sum_spending
 from fedbucket.studies.propose import proposing
 from fedbucket.studies.propose import start as starting
 from fedbucket.studies.propose.changes import SettingChange, parse_value
+from fedbucket.studies.propose.duration import describe_delays
 from fedbucket.studies.propose.initial_weights import find_origin, warn_of_trained_weights
 from fedbucket.studies.propose.preparation import PreparedStudy
 from fedbucket.ui.console.pages import current_party, read_field, render, render_notice, require_shown
@@ -117,7 +118,7 @@ def render_preview(
         outdated_members_question = ask_to_propose(list(prepared.outdated_members))
     # The page adds its own CSRF token. Browsers send line breaks as CR LF, and `render` would escape the CR.
     hidden_fields = [(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"]
-    notes = [*prepared.notes, starting.describe_absences(settings)]
+    notes = [*prepared.notes, starting.describe_absences(settings), *filter(None, [describe_delays(settings)])]
     origin = find_origin(store, prepared)
     earlier_training = trace_origins(store, settings, origin)
     prepared = prepared.with_notices(warn_of_trained_weights(store, settings, origin))
