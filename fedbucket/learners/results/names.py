@@ -28,6 +28,12 @@ class Names:
     """
 
     settings: FederationSettings
+    outsiders: tuple[str, ...] = ()
+
+    @property
+    def sites(self) -> list[str]:
+        """The clients that took part: the roster without the `outsiders`, whom the study started without."""
+        return [client for client in self.settings.roster if client not in self.outsiders]
 
     @property
     def noun(self) -> str:

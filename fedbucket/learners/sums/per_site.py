@@ -149,6 +149,16 @@ def list_sites(state: State) -> list[str]:
     return sorted(sites)
 
 
+def drop_sites(state: State, dropped: Collection[str]) -> State:
+    """Return the state as if these sites had no state of their own."""
+    if _ANSWERED not in state:
+        return state
+    prefixes = tuple(f"sites.{site}." for site in dropped)
+    is_kept = [site not in dropped for site in list_sites(state)]
+    kept = {name: tensor for name, tensor in state.items() if not name.startswith(prefixes)}
+    return kept | {_ANSWERED: state[_ANSWERED][is_kept]}
+
+
 def _prefix_with_site(site: str, state: State) -> dict[str, Floats]:
     return {f"sites.{site}.{name}": tensor for name, tensor in state.items() if not name.startswith(SHARED_PREFIX)}
 

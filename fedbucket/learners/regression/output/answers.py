@@ -23,7 +23,7 @@ def find_answers(terms: TermTable, curves: Curves | None) -> tuple[Answer | None
     If a survival study has a main input, its hazard ratio is the answer, and the curves give a further finding.
     """
     main = terms.design.main_input
-    roster = terms.names.settings.roster
+    roster = terms.names.sites
     if terms.coefficients and main is not None:
         effect = _describe_main_effect(terms, main)
         other_findings = [curves.answer()] if curves else []
@@ -39,7 +39,7 @@ def _describe_adjustment(terms: TermTable, inputs: int = 0) -> str:
     """Return the end of an answer, which states the adjustment for site and for `inputs` other inputs."""
     others = count(inputs, "other input")
     adjusted = f", adjusted for {others}" if inputs else ""
-    if len(terms.names.settings.roster) < 2:
+    if len(terms.names.sites) < 2:
         return f"{adjusted}."
     if terms.design.sites:  # each site has its own intercept
         if inputs:

@@ -73,7 +73,7 @@ class Curves:
 
     def answer(self) -> Answer:
         """State the survival at the horizon, or else at a late time at which a tenth of each group is at risk."""
-        return qualify_answer(self._state_survival(), self.estimates.missing_from_curves, self.names.settings.roster)
+        return qualify_answer(self._state_survival(), self.estimates.missing_from_curves, self.names.sites)
 
     def _state_survival(self) -> Answer:
         time = self._choose_answer_time()

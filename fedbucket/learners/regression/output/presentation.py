@@ -16,11 +16,13 @@ from fedbucket.learners.regression.output.method_text import describe_methods, d
 from fedbucket.learners.regression.output.notes import ASSUMES_VARIATION, SITE_LEVEL
 from fedbucket.learners.regression.output.site_forest import SiteForest
 from fedbucket.learners.regression.output.term_table import TermTable, tabulate_coefficients
+from fedbucket.learners.regression.outsiders import leave_out_effects
 from fedbucket.learners.regression.private_fit.clipped import event_count_noise_sd
 from fedbucket.learners.results.exhibits import Exhibit
 from fedbucket.learners.results.flow import read_counts
 from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.outsiders import outsiders_in
 from fedbucket.learners.results.partial import describe_sites, qualify_data, qualify_exhibit
 from fedbucket.learners.results.rounding import describe_count, format_count, format_significant
 from fedbucket.learners.results.stored_tables import ESTIMATE_COLUMNS, DataTable, parse_field
@@ -40,7 +42,7 @@ _COMPARE_SITES = "To test such an input, as in a cluster trial, compare one summ
 def present_regression(settings: FederationSettings, summary: Mapping[str, Any]) -> StudyResult:
     """Build the study's result from the field `regression` of its summary."""
     table = settings.table
-    names = Names(settings)
+    names = Names(settings, outsiders_in(summary))
     assert table is not None, "a regression has a schema"
     title = _TITLES[table.family]
     methods = tuple(describe_methods(settings))
@@ -48,7 +50,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
         return StudyResult(title, methods=methods)
 
     estimates = parse_field(Estimates, summary["regression"], "regression")
-    terms = TermTable(Design(table), estimates, names)
+    terms = TermTable(Design(leave_out_effects(table, names.outsiders)), estimates, names)
     curves = None
     if table.survival and estimates.curves:
         curves = Curves(table.survival, estimates, names)
@@ -63,10 +65,10 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
     details = []
     if estimates.coefficients:
         coefficients = tabulate_coefficients(estimates, remarks, terms.label_terms())
-        details.append(qualify_exhibit(coefficients, estimates.missing, settings.roster))
-    data = [*_list_data(estimates, settings.roster), *forest.list_data()]
+        details.append(qualify_exhibit(coefficients, estimates.missing, names.sites))
+    data = [*_list_data(estimates, names.sites), *forest.list_data()]
     if curves:
-        data.append(qualify_data(curves.median_data, estimates.missing_from_curves, settings.roster))
+        data.append(qualify_data(curves.median_data, estimates.missing_from_curves, names.sites))
     main_missing = estimates.missing if estimates.coefficients else estimates.missing_from_curves
     has_hazard_ratios = table.survival and not table.has_only_curves
     return StudyResult(
@@ -78,7 +80,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
         details=tuple(details),
         methods=(*methods, *_describe_uninformative_sites(terms), *_describe_partial_curves(terms)),
         data=tuple(data),
-        main_figures=qualify_data(_tabulate_estimates(estimates), main_missing, settings.roster),
+        main_figures=qualify_data(_tabulate_estimates(estimates), main_missing, names.sites),
         last_stage="Analysed for hazard ratios" if has_hazard_ratios else "Analysed",  # the flow diagram's last box
     )
 
@@ -86,7 +88,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
 def _describe_partial_curves(terms: TermTable) -> Iterator[str]:
     missing = terms.estimates.missing_from_curves
     if missing is not None:
-        yield f"The survival curves were estimated {describe_sites(missing, terms.names.settings.roster)}."
+        yield f"The survival curves were estimated {describe_sites(missing, terms.names.sites)}."
 
 
 def _list_context(
@@ -121,7 +123,7 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
         rows = f"{estimates.rows:,} {names.nouns}"
     text = capitalize_first(rows)
     if estimates.missing is not None:
-        text += f" {describe_sites(estimates.missing, names.settings.roster)}"
+        text += f" {describe_sites(estimates.missing, names.sites)}"
     if estimates.cases is None:  # a linear regression has no events, and a count that lacks a site is withheld
         yield f"{text}."
         return
@@ -274,7 +276,7 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
     """Yield the survival figure, the table of effects, the per-site estimates and the survival table, if present."""
     table = terms.design.table
     names = terms.names
-    roster = names.settings.roster
+    roster = names.sites
     missing_from_curves = terms.estimates.missing_from_curves
     outcome = describe_outcome(table, names)
     if curves is not None:
@@ -309,9 +311,9 @@ def _list_notes(terms: TermTable) -> Iterator[str]:
         yield f"Each {terms.measure} is adjusted for all others, and shows an association, not a cause."
     else:
         yield f"Each {terms.measure} shows an association, not a cause."
-    if terms.is_stratified and len(terms.names.settings.roster) > 1:
+    if terms.is_stratified and len(terms.names.sites) > 1:
         yield "The model is stratified by site."
-    if not terms.design.sites and len(terms.names.settings.roster) == 1:  # one table may hold several sites
+    if not terms.design.sites and len(terms.names.sites) == 1:  # one table may hold several sites
         yield ASSUMES_VARIATION
     site_terms = (term for term in terms.coefficients if terms.design.is_site_effect(term))
     if any(terms.effect(term) is None for term in site_terms):

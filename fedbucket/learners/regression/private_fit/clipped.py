@@ -225,7 +225,7 @@ class ClippedLearner(SumLearner):
         # Each site adds the same noise, whatever its size. So if a small site is absent, even the extrapolated total
         # can have less noise than planned. The fit then still assumes the planned noise.
         noise_sd = max(extrapolated.noise_sd, self.study.noise_at(planned.share))
-        full_total = Total(extrapolated.values, noise_sd)
+        full_total = Total(extrapolated.values, noise_sd, outsiders=total.outsiders)
         if stage == "totals":
             return self._newton.start(state, full_total)
         if stage in ("histogram", "last histogram"):
@@ -239,7 +239,7 @@ class ClippedLearner(SumLearner):
             # Move towards the solution, and then rescale the scores so that outliers are not clipped.
             updates = self._newton.approach(state, full_total, int(fit.fitted_rounds))
             updates |= self._newton.squeeze({**state, **updates})
-            updates |= publish_point(self._sums, state, ClippedState(updates).point)
+            updates |= publish_point(self._sums, state, ClippedState(updates).point, total.outsiders)
             status = FitStatus.INCOMPLETE
         else:
             updates, status = self._take_measurement(state, full_total, total.coverage)
@@ -256,10 +256,10 @@ class ClippedLearner(SumLearner):
         updates = self._newton.measure(state, total, coverage)
         solution = self._newton.solve({**state, **updates})
         if self._newton.is_too_noisy(state):
-            updates |= publish_point(self._sums, state, solution.point)
+            updates |= publish_point(self._sums, state, solution.point, total.outsiders)
             return updates, FitStatus.TOO_NOISY
 
-        updates |= conclude(self._sums, state, solution)
+        updates |= conclude(self._sums, state, solution, total.outsiders)
         # Give intervals only once more than half of the planned measurements are complete.
         if ClippedState(updates).tally.rounds > self._measurements / 2:
             return updates, FitStatus.CONVERGED

@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.outsiders import find_pinned, make_pinning
 from fedbucket.learners.regression.private_fit.clipped_newton import Solution
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
@@ -54,9 +55,10 @@ _CONFLICT_LEVEL = 0.05  # the significance level at which slopes contradict the 
 _CAUCHY_ITERATIONS = 30
 
 
-def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, Floats]:
+def publish_point(sums: ClippedSums, state: State, point: Floats, outsiders: tuple[str, ...] = ()) -> dict[str, Floats]:
     """Return the model's coefficients for the parameters in `point`."""
     table = sums.design.table
+    point = make_pinning(sums.design, sums.pieces, outsiders) @ point
     coefficients = sums.design.from_balanced() @ _to_terms(sums) @ point
     # The fit divides exposures by `exposure_unit`. Convert the intercept back to the table's unit of exposure.
     coefficients[0] -= np.log(BoundedResponses(sums.design).exposure_unit(state))
@@ -67,12 +69,13 @@ def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, F
     return {"model.coefficients": coefficients, "model.log_hazards": log_hazards}
 
 
-def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, Floats]:
+def conclude(sums: ClippedSums, state: State, solution: Solution, outsiders: tuple[str, ...] = ()) -> dict[str, Floats]:
     """Return the model's coefficients, their covariance, and why each term's interval is withheld."""
     design = sums.design
     fit = ClippedState(state)
     is_gaussian = design.table.family == "gaussian"
-    to_terms = _to_terms(sums)
+    pinning = make_pinning(design, sums.pieces, outsiders)
+    to_terms = _to_terms(sums) @ pinning
     from_balanced = design.from_balanced()
 
     penalised = solution
@@ -117,9 +120,10 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
         withheld[is_rare & (withheld == Withheld.GIVEN)] = Withheld.NO_INFORMATION
         covariance = _widen(covariance, from_balanced @ noise @ from_balanced.T)
 
+    withheld[find_pinned(design, outsiders)] = Withheld.GIVEN  # they are exactly 0
     withheld_slopes = np.flatnonzero(withheld[1:] != Withheld.GIVEN)  # term 0 is the intercept
     slope_covariance = (sampling + noise)[1:, 1:]
-    point = _shrink(sums, solution, withheld_slopes, slope_covariance)
+    point = _shrink(sums, solution._replace(point=pinning @ solution.point), withheld_slopes, slope_covariance)
     withheld = _withhold_dependents(design, state, withheld)
     return publish_point(sums, state, point) | {"model.covariance": covariance, "model.withheld": withheld}
 
