@@ -1,7 +1,7 @@
 """Compare the noise in a round's average with the largest possible update, before any budget is spent."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from importlib.util import find_spec
 from itertools import product
@@ -49,8 +49,10 @@ class NoiseLevel:
     signal: float
 
 
-def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseLevel | None:
-    """Return the noise level on `dimension` weights.
+def estimate_noise_level(
+    settings: FederationSettings, dimension: int, outsiders: Collection[str] = ()
+) -> NoiseLevel | None:
+    """Return the noise level on `dimension` weights, if the study has started without the `outsiders`.
 
     None is returned without DP, and for a table model that is fitted from sums instead of averaged weights. It is also
     returned for DP-SGD, where the noise of a whole round is not known in advance.
@@ -58,10 +60,11 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
     if settings.guarantee is None or not settings.guarantee.knows_noise or settings.uses_sums:
         return None
 
+    entries = [entry for entry in settings.client if entry.id not in outsiders]
     weighted_variance = 0.0
     total_weight = 0
     signal = 0.0
-    for entry in settings.client:
+    for entry in entries:
         mechanism = mechanism_of(settings, entry.id)
         assert mechanism is not None, "a federation with a guarantee has a mechanism"
         noise_sd = mechanism.noise_sd(dimension)
@@ -74,31 +77,32 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         signal = bound  # the same for every client
 
     # Averaging only N of the K clients multiplies the variance of the weighted mean by about K/N.
-    sampling_factor = len(settings.client) / settings.clients_per_round
+    sampling_factor = max(len(entries) / settings.clients_per_round, 1)
     noise = math.sqrt(sampling_factor * dimension * weighted_variance) / total_weight
     return NoiseLevel(noise, signal * settings.guarantee.round_sampling_rate)
 
 
-def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
+def describe_noise(settings: FederationSettings, dimension: int, outsiders: Collection[str] = ()) -> str | None:
     """Return the field `privacy.noise` of a summary: the size of the noise, and the texts of its warnings."""
-    size_sentence = describe_noise_size(settings, dimension)
+    size_sentence = describe_noise_size(settings, dimension, outsiders)
     if size_sentence is None:
         return None
     warnings = [str(notice) for notice in list_noise_warnings(settings, dimension)]
     return " ".join([size_sentence, *warnings])
 
 
-def describe_noise_size(settings: FederationSettings, dimension: int) -> str | None:
+def describe_noise_size(settings: FederationSettings, dimension: int, outsiders: Collection[str] = ()) -> str | None:
     """Return a sentence that compares a round's noise with a client's update; None if the noise is unknown."""
-    dp_sgd_noise = find_step_noise(settings)
+    dp_sgd_noise = find_step_noise(settings, outsiders)
     if dp_sgd_noise is not None:
         return dp_sgd_noise.describe(dimension)
-    level = estimate_noise_level(settings, dimension)
+    level = estimate_noise_level(settings, dimension, outsiders)
     if level is None:
         return None
     unit = ", both in units of the clip norm" if settings.is_self_tuning else ""
+    sites = min(settings.clients_per_round, len(settings.client) - len(outsiders))
     return (
-        f"On {dimension:,} weights the noise in the average of all {settings.clients_per_round} sites has an L2 "
+        f"On {dimension:,} weights the noise in the average of all {sites} sites has an L2 "
         f"norm of about {level.noise:.2g} per round; a site's update has a norm of at most {level.signal:.2g}{unit}."
     )
 

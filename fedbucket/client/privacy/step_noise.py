@@ -1,6 +1,7 @@
 """Compare the noise of DP-SGD with the largest possible gradient, using only the settings."""
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
@@ -99,7 +100,7 @@ class StepNoise:
         return list_warning_texts(self.list_notices(dimension))
 
 
-def find_step_noise(settings: FederationSettings) -> StepNoise | None:
+def find_step_noise(settings: FederationSettings, outsiders: Collection[str] = ()) -> StepNoise | None:
     """Return the noise of a federation that trains with DP-SGD; None for any other."""
     if settings.uses_sums:  # such as a regression, which is fitted from sums over all rows
         return None
@@ -109,8 +110,9 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
 
     event = mechanism.event
     train = settings.train
-    total_examples = sum(entry.examples for entry in settings.client)
-    examples_per_round = total_examples * settings.clients_per_round / len(settings.client)
+    sizes = [entry.examples for entry in settings.client if entry.id not in outsiders]
+    clients_per_round = min(settings.clients_per_round, len(sizes))
+    examples_per_round = sum(sizes) * clients_per_round / len(sizes)
     rates = [train.for_round(round_, settings.rounds).learning_rate for round_ in range(settings.rounds)]
     typical_rate = math.hypot(*rates) / math.sqrt(len(rates))  # root mean square, as the steps' variances add up
     step_size = None
@@ -120,7 +122,7 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
         multiplier=event.noise_multiplier,
         clip_norm=mechanism.privacy.clip_norm,
         steps=event.steps * settings.rounds,
-        clients=settings.clients_per_round,
+        clients=clients_per_round,
         batch=event.sampling_probability * examples_per_round,
         step_size=step_size,
     )

@@ -6,6 +6,7 @@ from pathlib import Path
 from fedbucket.client import consent
 from fedbucket.files import replacing
 from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.outsiders import store_outsiders
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find, sha256
 from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, StoreUnavailable
@@ -110,7 +111,8 @@ def _save_final(settings: FederationSettings, folder: Path, parent: Store, finis
 
 def _log_findings(settings: FederationSettings, parent: Store, round_: int) -> None:
     try:
-        findings = read_findings(settings, kind_of(settings).read_results(parent, round_))
+        results = kind_of(settings).read_results(parent, round_)
+        findings = read_findings(settings, results | store_outsiders(parent, settings, round_))
     except StoreUnavailable:
         raise
     except (FedbucketError, OSError) as error:

@@ -75,8 +75,13 @@ class SiteEffects:
         scaled_counts = np.maximum(total.values[-self.count :], total.noise_sd / 2)
         row_counts = scaled_counts / math.sqrt(_COUNT_SHARE)
         # `coverage` is the share of the declared rows that the answering sites hold.
-        absent_rows = (1 - total.coverage) * self._study.rows
-        row_counts[self.find_absent(total)] = absent_rows / max(len(total.absent), 1)
+        is_absent = self.find_absent(total)
+        all_rows: float = self._study.rows
+        if total.outsiders:  # the declared number includes their rows
+            all_rows = row_counts[~is_absent].sum() / total.coverage
+        absent_rows = (1 - total.coverage) * all_rows
+        row_counts[is_absent] = absent_rows / max(len(total.absent), 1)
+        row_counts[[site in total.outsiders for site in self._study.sites]] = 0.0
 
         marginal_scale = math.sqrt(1 - _COUNT_SHARE)
         scaled_marginals = total.values[: -self.count]
@@ -85,7 +90,7 @@ class SiteEffects:
 
     def find_absent(self, total: Total) -> np.ndarray:
         """Return for each site whether the total lacks its rows."""
-        return np.array([site in total.absent for site in self._study.sites])
+        return np.array([site in total.absent or site in total.outsiders for site in self._study.sites])
 
     def hold_absent(self, layout: FitLayout, state: State, total: Total) -> Total:
         """Adjust a fitting round's total so that the Newton step does not change the intercept of an absent site.
@@ -94,7 +99,7 @@ class SiteEffects:
         the gradient is not scaled up to compensate for the absent rows. The private solver reuses one curvature matrix
         in several rounds, so a scaled gradient would make the present sites' effects overshoot.
         """
-        if not total.absent:
+        if not total.absent and not total.outsiders:
             return total
         # The gradient has the shape (features, outputs), and the curvature (matrices, features, features).
         # The statistic is one more sum over the rows, which measures how well the model fits them.

@@ -21,6 +21,7 @@ from fedbucket.learners.results.flow import FLOW_TABLES
 from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.lenient import as_number
 from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.outsiders import outsiders_in
 from fedbucket.learners.results.partial import describe_sites, qualify_data, qualify_result, read_missing
 from fedbucket.learners.results.rounding import WITHHELD, describe_count, format_ratio, format_share, format_significant
 from fedbucket.learners.results.stored_tables import parse_field, tables_in, tabulate_estimates
@@ -48,7 +49,7 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
     Args:
         method: the sentences on how the model was fitted.
     """
-    names = Names(settings)
+    names = Names(settings, outsiders_in(summary))
     table = settings.table
     assert table is not None, "only a table model has an evaluation"
     evaluation = _read_evaluation(summary, "evaluation")
@@ -93,7 +94,7 @@ def _present_scores(evaluation: Evaluation, table: Table, names: Names, site_sco
     if evaluation.missing is None:
         return result
     result = replace(result, main_figures=tabulate_estimates(evaluation.metrics))
-    return qualify_result(result, evaluation.missing, names.settings.roster)
+    return qualify_result(result, evaluation.missing, names.sites)
 
 
 def _present_effects(summary: Mapping[str, Any], table: Table, names: Names) -> StudyResult:
@@ -109,7 +110,7 @@ def _present_effects(summary: Mapping[str, Any], table: Table, names: Names) -> 
 
     missing = read_missing(summary, "missing_from_importances")
     if missing is not None:
-        roster = names.settings.roster
+        roster = names.sites
         note = f"The importances and the average {names.noun} were measured {describe_sites(missing, roster)}."
         figures = [replace(figure, notes=(*figure.notes, note)) for figure in figures]
         details = [replace(figure, notes=(*figure.notes, note)) for figure in details]

@@ -12,7 +12,6 @@ from fedbucket.learners.statistics.presentation import present_counts, present_s
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
-from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.report_kind import ReportKind
 from fedbucket.protocol.absences import Absences, MissingSites
 from fedbucket.protocol.settings import Category
@@ -101,7 +100,7 @@ class CountsKind(ReportKind):
             return {}
         state = self.read_state(store, round_)
         # This is empty without per-site results. A site that did not answer maps to None.
-        sites = read_sites(state, self.settings.roster)
+        sites = self.read_site_states(store, round_, state)
         total = read_count(state)
         answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
         counts = {site: read_count(answered[site]) if site in answered else None for site in sites}

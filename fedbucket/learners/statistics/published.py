@@ -3,6 +3,7 @@
 The *baseline table* describes the study's population, like the "Table 1" of a paper.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 from fedbucket.learners.flow_results import read_absences
@@ -12,9 +13,9 @@ from fedbucket.learners.statistics.counts import describe_counts
 from fedbucket.learners.statistics.estimates import Counting, Histogram, read_histograms
 from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.sums.kind import SumKind
-from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.protocol import keys
 from fedbucket.protocol.model_file import SUM_DIGEST
+from fedbucket.protocol.outsiders import list_counted
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.public import starting_clients
 from fedbucket.protocol.settings import Table
@@ -45,17 +46,18 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     statistics_study = Counting(settings, table, settings.guarantee, error=count_noise_sd)
     baseline = baseline_table(statistics_study, state)
     absences = read_absences(store, settings, kind.plan, round_)
+    counted = list_counted(store, settings, round_)
     if absences is None:  # the records of who missed a round are gone, or cannot be read
         clients = starting_clients(store, settings)
     else:
         # Keep the clients that missed no round that determines the result. Such rounds are recorded as "fitting",
         # even in a study that fits no model.
-        clients = [client for client in settings.roster if "fitting" not in absences.missed.get(client, {})]
+        clients = [client for client in counted if "fitting" not in absences.missed.get(client, {})]
 
     baseline_by_site = None
     site_sizes: dict[str, Estimate | None] = {}
     if kind.table.per_site:
-        baseline_by_site, site_sizes = _read_sites(statistics_study, state)
+        baseline_by_site, site_sizes = _read_sites(statistics_study, state, kind.read_site_states(store, round_, state))
     total = _read_size(baseline, group="all")
     # The row flow reports how many rows were used, and how many were left out for each reason.
     row_flow = kind.describe_rows(store, round_, state, known_counts={"used": total}, used=site_sizes)
@@ -63,7 +65,7 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         "federation": settings.name,
         "clients": clients,
         "may_lack_clients": absences is None,
-        "not_counted": [client for client in settings.roster if client not in clients],
+        "not_counted": [client for client in counted if client not in clients],
         "statement": str(privacy_statement(settings)),
         "error": statistics_study.error,
         "inclusion_criteria": describe_criteria(table.include) or None,
@@ -82,9 +84,10 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     return results
 
 
-def _read_sites(statistics_study: Counting, state: State) -> tuple[dict[str, Any], dict[str, Estimate | None]]:
+def _read_sites(
+    statistics_study: Counting, state: State, sites: Mapping[str, State | None]
+) -> tuple[dict[str, Any], dict[str, Estimate | None]]:
     """Return the baseline table by site, and each site's size."""
-    sites = read_sites(state, statistics_study.settings.roster)
     answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
     baseline = baseline_table(statistics_study, state, answered)
     site_sizes: dict[str, Estimate | None] = dict.fromkeys(sites)

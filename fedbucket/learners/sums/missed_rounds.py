@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from fedbucket.protocol.absences import Absences, MissingSites, parse_absences, purpose_of
 from fedbucket.protocol.errors import NotFound
+from fedbucket.protocol.outsiders import list_counted
 from fedbucket.protocol.public import open_model
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
@@ -74,4 +75,4 @@ def _read_summary(store: Store, settings: FederationSettings, round_: int) -> tu
         raise NotFound(f"the summary of round {round_} of {settings.name} cannot be read")
     if not summary.averaged:
         return None
-    return tuple(sorted(set(settings.roster).difference(summary.averaged)))
+    return tuple(sorted(set(list_counted(store, settings, round_ + 1)).difference(summary.averaged)))

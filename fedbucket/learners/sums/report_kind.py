@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from fedbucket.learners.prediction.table_model import Predictor, TableModel
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.outsiders import outsiders_in
 from fedbucket.learners.results.partial import qualify_result, read_missing
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.kind import SumKind
@@ -66,7 +68,8 @@ class ReportKind(SumKind):
 
     def name_sites(self, result: StudyResult, fields: Mapping[str, Any]) -> StudyResult:
         """Return the result with its sites beside every figure, if its round lacked some."""
-        return qualify_result(result, read_missing(fields.get("row_flow") or {}, "missing"), self.settings.roster)
+        sites = Names(self.settings, outsiders_in(fields)).sites
+        return qualify_result(result, read_missing(fields.get("row_flow") or {}, "missing"), sites)
 
     def read_state(self, store: Store, round_: int) -> State:
         """Return the tensors of global model `round_`; raises InvalidTensorFile if they are not this study's."""

@@ -1,6 +1,6 @@
 """Read the private score of a study's final model, warn of a poor one, and put it into words."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -39,12 +39,16 @@ _MORE_EXAMPLES = (
 
 
 def read_private_score(
-    settings: FederationSettings, metadata: Mapping[str, str], absences: Absences | None = None
+    settings: FederationSettings,
+    metadata: Mapping[str, str],
+    absences: Absences | None = None,
+    outsiders: Collection[str] = (),
 ) -> tuple[Evaluation, list[Notice]]:
     """Return the score and its warnings, from the metadata of a final model of a study with `private_score`.
 
     Args:
         absences: the scoring rounds that each site missed; None if the reader may not see them.
+        outsiders: the members that the study started without.
     """
     assert settings.guarantee is not None, "only a private study has scoring rounds"
     record = read_score_record(settings, metadata)
@@ -57,14 +61,17 @@ def read_private_score(
     notices = [] if settings.metrics.scores else list(_warn_of_poor_model(score))  # own scores have no known meaning
     notices += _warn_of_gaps(score, has_own_scores=bool(settings.metrics.scores))
     fewest_sites = min(scored.sites for scored in record.rounds)
-    if fewest_sites == len(settings.client):
+    sites = len(settings.client) - len(outsiders)
+    if fewest_sites == sites:
         return score.evaluation, notices
-    notices.append(_warn_of_missing_sites(settings, fewest_sites, absences))
+    notices.append(_warn_of_missing_sites(settings, fewest_sites, sites, absences))
     return score.evaluation.model_copy(update={"rows": None, "row_count": None}), notices
 
 
-def _warn_of_missing_sites(settings: FederationSettings, fewest_sites: int, absences: Absences | None) -> Notice:
-    turnout = f"A scoring round had only {fewest_sites} of the {len(settings.client)} sites"
+def _warn_of_missing_sites(
+    settings: FederationSettings, fewest_sites: int, sites: int, absences: Absences | None
+) -> Notice:
+    turnout = f"A scoring round had only {fewest_sites} of the {sites} sites"
     detail = (
         "The score weights a site by the rounds that it answered, and the model may be far worse at a missing site. "
         "The number of examples is withheld."

@@ -18,6 +18,7 @@ from fedbucket.aggregator.diagnostics.study_view import COPIED, study_status
 from fedbucket.aggregator.next_model import read_pruned, read_summary
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.outsiders import outsiders_in, store_outsiders
 from fedbucket.learners.tasks.tensor_roles import count_noised_weights
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import InvalidTensorFile, NotFound, Refused
@@ -71,13 +72,16 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
     # A `copied` status was read from a member's private state, instead of the parent bucket.
     is_copy = bool(consortium_status and consortium_status.copied)
     _add_times(summary, federation, newest, objects, is_copy=is_copy)
-    summary.privacy.noise = _describe_model_noise(store, settings, newest, objects)
+    assessment = read_assessment(store, settings, newest)
+    outsiders = outsiders_in(assessment)
+    summary.leave_out(outsiders)
+    summary.privacy.noise = _describe_model_noise(store, settings, newest, objects, outsiders)
     if consortium_status is not None:
         _add_study_status(summary, settings, consortium_status)
     elif finished is not None:
         _add_outcome(summary, store, settings, finished)
     summary.privacy.unshown_devices = _list_unverified_devices(store, settings, objects)
-    summary.update(read_assessment(store, settings, newest))
+    summary.update(assessment)
     return summary.to_dict(), rounds
 
 
@@ -87,7 +91,7 @@ def read_assessment(store: Store, settings: FederationSettings, round_: int) -> 
         has_trained_model = round_ > 0 and exists(store, str(keys.Model(settings.name, round_)))
         if not has_trained_model:
             return {}
-    return kind_of(settings).read_results(store, round_)
+    return kind_of(settings).read_results(store, round_) | store_outsiders(store, settings, round_)
 
 
 def _list_objects(store: Store, federation: str, *, only_public: bool) -> _Objects:
@@ -116,12 +120,14 @@ def _add_times(summary: RunSummary, federation: str, newest: int, objects: _Obje
         summary.seconds = round(seconds, 1)
 
 
-def _describe_model_noise(store: Store, settings: FederationSettings, newest: int, objects: _Objects) -> str | None:
+def _describe_model_noise(
+    store: Store, settings: FederationSettings, newest: int, objects: _Objects, outsiders: tuple[str, ...]
+) -> str | None:
     """Describe the DP noise in relation to the number of weights in model `newest`, if that model exists."""
     if keys.Model(settings.name, newest) not in objects:
         return None
     model = open_model(store, settings.name, newest)
-    return describe_noise(settings, count_noised_weights(settings, model.layout))
+    return describe_noise(settings, count_noised_weights(settings, model.layout), outsiders)
 
 
 def _add_outcome(summary: RunSummary, store: Store, settings: FederationSettings, finished: Finished) -> None:

@@ -17,6 +17,7 @@ from fedbucket.learners.results.flow import CHANGED_ROWS, Flow, build_flow, read
 from fedbucket.learners.results.lenient import as_names
 from fedbucket.learners.results.made_up import mark_result
 from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.outsiders import outsiders_in, warn_of_outsiders
 from fedbucket.learners.results.privacy import Privacy, read_privacy
 from fedbucket.learners.results.rounding import LARGEST_UNSAFE, UNSAFE
 from fedbucket.learners.results.stored_notices import read_notices
@@ -137,8 +138,10 @@ def _read_model_findings(settings: FederationSettings, fields: Mapping[str, Any]
     row_flow = fields.get("row_flow") or {}
     flow = None
     if row_flow:
-        flow = build_flow(settings, read_counts(fields), flow_notes, result.last_stage, row_flow.get("columns"))
+        columns = row_flow.get("columns")
+        flow = build_flow(settings, read_counts(fields), flow_notes, result.last_stage, columns, outsiders_in(fields))
     notices = [
+        *warn_of_outsiders(settings, outsiders_in(fields)),
         *read_notices(fields),
         *_list_flow_notices(row_flow),
         *warn_of_left_out_rows(settings, fields),

@@ -206,6 +206,11 @@ class RunSummary(_Section):
         """Return the settings that ran; raises SettingsError if they are missing or invalid."""
         return validate(FederationSettings, self.settings, source)
 
+    def leave_out(self, outsiders: Sequence[str]) -> None:
+        """Remove the members that the study started without from its clients."""
+        self.clients = [client for client in self.clients if client not in outsiders]
+        self.declared_examples = {client: self.declared_examples[client] for client in self.clients}
+
     def add_notices(self, *, first: Sequence[Notice] = (), last: Sequence[Notice] = ()) -> None:
         """Put notices before and after those that are recorded already."""
         recorded = read_notices(self.model_dump(include={"notices", "model_warnings"}))

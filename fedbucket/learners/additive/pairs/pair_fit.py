@@ -96,7 +96,7 @@ class PairFit:
 
         # The clients send the negative gradient at Nesterov's look-ahead point, so steps add it.
         gradient = total.values - penalty * fit.lookahead
-        has_no_rows = self._row_shares_by_level(state, total.absent) == 0
+        has_no_rows = self._row_shares_by_level(state, total.absent + total.outsiders) == 0
         self.sums.split(gradient).levels[has_no_rows] = 0.0  # `split` returns views, so this changes the gradient
         direction = self._precondition(state, gradient, spectra, length, penalty)
 
