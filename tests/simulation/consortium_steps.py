@@ -1,7 +1,6 @@
 """One randomly chosen step of a simulated consortium."""
 
 from fedbucket.client.consortium import relay
-from tests.support.settings import CLIENTS
 from tests.support.stores.watched import suppress_injected_failures
 from tests.support.studies.consortium import TIME_LIMIT
 
@@ -21,7 +20,7 @@ def step(consortium, random):
                 consortium.deliver(event)
             return
         consortium.clock.advance(TIME_LIMIT)  # after this time, a sweep may take over a crashed function's work
-        party = random.choice([*CLIENTS, None])  # None stands for the parent
+        party = random.choice([*consortium.states, None])  # None stands for the parent
         if party is None:
             consortium.sweep_parent()
         elif party not in consortium.offline:

@@ -91,6 +91,20 @@ class Parties:
         card_paths = [str(self.card(client)) for client in clients]
         return self.parent("admit " + " ".join(card_paths))
 
+    def approve(self, study, *clients):
+        """Approve a study at these clients, and return the last one's review."""
+        for client in clients:
+            review = self.run(
+                client, f"approve client.toml --study {study} --yes --fingerprint {self.members.fingerprint}"
+            )
+        return review
+
+    def poll(self, *clients):
+        """Let these clients poll once, and then the parent."""
+        for client in clients:
+            self.run(client, "client run client.toml --once")
+        self.parent("parent run --once")
+
     @property
     def store(self):
         return open_store(self.url)
