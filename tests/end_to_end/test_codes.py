@@ -294,3 +294,18 @@ def test_join_and_offer_warn_of_an_amount_that_counts_as_missing(tmp_path):
     assert "states an amount" not in seen["north"]
     codebook.write_text(codebook.read_text().replace("88 =", "77 ="))
     assert "'children' has 77 = 'none'" in parties.run("south", "offer client.toml --dictionary codebook.csv --yes")
+
+
+def test_a_members_guessed_missing_code_is_named_where_the_study_counts_it(tmp_path):
+    write_site(tmp_path / "north", "codes", make_rows())
+    codebook = tmp_path / "north/codebook.csv"
+    codebook.write_text(codebook.read_text().replace("8 = eight or more,0 to 8", "8 = top category,0 to 7"))
+    parties, seen = form_consortium(tmp_path, {"north": "codes"})
+    assert "These codes count as missing: 'ward' has 9 = 'missing'; 'children' has 8 = 'top category'" in seen["north"]
+
+    (tmp_path / "parent/codebook.csv").write_text(codebook.read_text().replace("0 to 7", "0 to 8"))
+    parties.run("parent", "new second --dictionary codebook.csv --target died --model glm --no-privacy")
+    proposal = parties.parent("start second/federation.toml --purpose Test --yes")
+    assert "has the missing code 8 = 'top category', which is a value in the study" in proposal
+    review = parties.approve("second", "north")
+    assert "makes codes missing that are values in the study: 'children' has 8 = 'top category'" in review

@@ -83,7 +83,7 @@ def _describe_lost(labels: LabelsByColumn, declared: FileFormat) -> str:
         return f"{opening} {reason} If they are no answers, {_declare_missing(labels)}. Otherwise, {FIXED_CODES_REMEDY}"
     return (
         f"{opening} If that is right, {_declare_missing(labels)}. If one is an answer, write its number without a "
-        "label, or ask for `plausible` limits around it"
+        "label. If its code is that number, you can ask for `plausible` limits around it instead"
     )
 
 

@@ -32,6 +32,7 @@ class Entry:
         missing_codes: the values that stand for a missing one.
         missing_labels: the labels of those that were levels.
         assumed_missing: the missing codes that the dictionary does not declare as such, each with its label.
+        assumed_ends: the lowest and the highest code, with their labels, if a category is read as a number.
         non_scores: the levels of a category that are no points of the scale that its dictionary gives limits for.
         reason: why a study leaves the column out; None if it can be an input.
         doubt: what the dictionary leaves unclear, with the remedy. The column is then left out, with a warning.
@@ -54,6 +55,7 @@ class Entry:
     doubt: str | None = None
     missing_labels: tuple[str, ...] = ()
     assumed_missing: Mapping[str, str] = field(default_factory=dict, compare=False)
+    assumed_ends: Mapping[str, str] = field(default_factory=dict, compare=False)
     non_scores: tuple[str, ...] = field(default=(), compare=False)
 
     @property

@@ -4,10 +4,12 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.settings import Category, FileFormat, Numeric, Table
+from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.detect.file_section import column_heading, toml_value
 from fedbucket.tables.formats.normalising import level_key, name_key
+from fedbucket.tables.formats.value_labels import may_mean_no_answer
 from fedbucket.tables.rows.level_labels import LevelIndex
+from fedbucket.tables.schema.lost_codes import describe_codes
 from fedbucket.wording import join_first_few
 
 _MAX_LISTED = 8
@@ -40,6 +42,15 @@ def find_reworded_codes(own_labels: Mapping[str, str], agreed: LevelIndex) -> li
     return reworded
 
 
+def find_erased_values(column: Numeric | Category | Date, own_missing: Sequence[str]) -> dict[str, str]:
+    """Return a member's missing codes to which a study gives a label that is an answer, each with that label."""
+    if isinstance(column, Date):
+        return {}
+    own_keys = set(map(level_key, own_missing)) - set(map(level_key, column.missing_codes))
+    labels = column.level_labels.items()
+    return {code: label for code, label in labels if level_key(code) in own_keys and not may_mean_no_answer(label)}
+
+
 def describe_coding(labels: Mapping[str, str], codes: list[str]) -> str:
     """Return some codes with their labels: "1 = 'no' and 2 = 'yes'"."""
     pairs = [f"{code} = {labels[code]!r}" if code in labels else repr(code) for code in dict.fromkeys(codes)]
@@ -48,13 +59,25 @@ def describe_coding(labels: Mapping[str, str], codes: list[str]) -> str:
 
 def compare_labels(table: Table, codes: Sequence[ColumnCodes], declared: FileFormat) -> Iterator[Notice]:
     """Yield a site's conflicts with a study as "data-unfit", and other wording as "data-doubt"."""
-    by_key = {name_key(coded.name): coded.level_labels for coded in codes}
+    by_key = {name_key(coded.name): coded for coded in codes}
+    erased = {}
     for name, column in table.columns.items():
-        own_labels = by_key.get(name_key(name)) or by_key.get(name_key(declared.column(name).name or name))
+        own = by_key.get(name_key(name)) or by_key.get(name_key(declared.column(name).name or name))
+        if own is None:
+            continue
+        own_labels = own.level_labels
+        erased[name] = find_erased_values(column, own.missing_codes)
         if isinstance(column, Category) and own_labels:
             yield from _compare_column(name, LevelIndex.of(column), own_labels, declared)
         elif isinstance(column, Numeric) and own_labels:
             yield from _compare_scale(name, LevelIndex(list(column.level_labels), column.level_labels), own_labels)
+    if any(erased.values()):
+        yield Notice(
+            "data-doubt",
+            f"Your dictionary makes codes missing that are values in the study: {describe_codes(erased)}.",
+            "Your dictionary applies to your file.",
+            "If they are values here too, correct it, and publish it again with `fedbucket offer --dictionary`.",
+        )
 
 
 def _compare_scale(name: str, agreed: LevelIndex, own_labels: Mapping[str, str]) -> Iterator[Notice]:

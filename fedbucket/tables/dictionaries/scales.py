@@ -13,7 +13,7 @@ from fedbucket.tables.dictionaries.entries import Entry
 from fedbucket.tables.dictionaries.typed_values import Limits, list_integers
 from fedbucket.tables.formats.normalising import parse_number
 from fedbucket.tables.formats.value_labels import may_mean_no_answer
-from fedbucket.tables.rows.labelled_numbers import states_amount
+from fedbucket.tables.rows.labelled_numbers import may_be_answer, states_amount
 from fedbucket.tables.schema.levels import find_event
 from fedbucket.tables.schema.non_answers import means_no_value
 
@@ -128,7 +128,13 @@ def _extend_run(codes: Sequence[float], start: int) -> list[float]:
 
 def has_only_anchors(entry: Entry) -> bool:
     """Return whether a category's few codes look like the anchors of a scale."""
-    anchors = _list_anchors(entry)
+    codes = _list_anchors(entry)
+    # -3 beside 3 is an anchor, although negative codes usually mark a missing answer.
+    anchors = [code for code in codes if may_be_answer(code, entry.level_labels[str(code)]) or -code in codes]
+    return any(_look_like_anchors(entry, candidates) for candidates in (codes, anchors))
+
+
+def _look_like_anchors(entry: Entry, anchors: list[int]) -> bool:
     return len(anchors) <= _MAX_ANCHORS and _are_apart(entry, anchors)
 
 

@@ -13,6 +13,7 @@ LabelsByColumn = Mapping[str, Mapping[str, str]]
 """For each column, some codes with their labels. A code without a label has the empty one."""
 
 IN_CODEBOOK = "in the codebook, under the heading missing codes"
+WIDEN_LIMITS = "If one is a point of its scale, give limits around it, and list the points between."
 _MAX_CODES = 8
 _MAX_CODINGS = 20
 
@@ -81,3 +82,12 @@ def name_counted_codes(counted: LabelsByColumn, remedy: str) -> Iterator[Notice]
     if any(counted.values()):
         sentence = f"These codes count as numbers, although their labels state no amount: {describe_codes(counted)}."
         yield Notice("doubtful-column", sentence, remedy=remedy)
+
+
+def name_scale_ends(ends: LabelsByColumn) -> Iterator[Notice]:
+    """Name the ends of each score. A code for no answer can adjoin a scale, as 0 = "IAP" does beside 1 to 5."""
+    if any(ends.values()):
+        remedy = f"If an end is no answer, declare it as missing {IN_CODEBOOK}."
+        yield Notice(
+            "proposed-setting", f"These codes end a scale, and count as scores: {describe_codes(ends)}.", remedy=remedy
+        )

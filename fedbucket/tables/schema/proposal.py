@@ -82,6 +82,7 @@ class SchemaProposal:
         class_rows: the number of included rows in each class of the target, once the files have been checked.
         lost_codes: the codes that count as missing, although the dictionary does not declare that.
         counted_codes: the labelled codes of a dictionary that count as numbers, although that is only a guess.
+        scale_ends: the first and the last code of each list of codes that is read as a score.
     """
 
     table: Table
@@ -100,6 +101,7 @@ class SchemaProposal:
     class_rows: Sequence[int] = field(default=(), kw_only=True)
     lost_codes: LabelsByColumn = field(default_factory=dict, kw_only=True)
     counted_codes: LabelsByColumn = field(default_factory=dict, kw_only=True)
+    scale_ends: LabelsByColumn = field(default_factory=dict, kw_only=True)
 
 
 def merge_doubts(first: Mapping[str, str], second: Mapping[str, str]) -> dict[str, str]:

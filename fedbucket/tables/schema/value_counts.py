@@ -148,14 +148,24 @@ def count_values(
 
     for name, value_counts in counts.items():
         # A marker such as "none" is a missing value among numbers or dates, and a level in any other column.
-        if value_counts.markers and not find_number_range(value_counts) and not propose_date(value_counts):
+        if not value_counts.markers:
+            continue
+        is_labelled_level = name in categories and _has_labelled_marker(sites, name, value_counts)
+        if is_labelled_level or not (find_number_range(value_counts) or propose_date(value_counts)):
             counts[name] = value_counts.as_category()
     return counts
+
+
+def _has_labelled_marker(sites: Sites, name: str, counts: ValueCounts) -> bool:
+    """Return whether a marker such as "none" is a value label, and so an answer that the file's author has coded."""
+    return any(cell_to_level(label) in counts.markers for label in sites.list_label_texts(name))
 
 
 def needs_recount(sites: Sites, name: str, counts: ValueCounts) -> bool:
     """Return whether a category's values were counted in a spelling that the reader would not match, as 5 for "$5"."""
     levels = {level for spellings in sites.spell_levels(name) for level in spellings.values()}
+    if _has_labelled_marker(sites, name, counts):
+        return True
     return sites.needs_exact_codes(name) or levels - {"", *counts.markers} != counts.words.keys()
 
 

@@ -178,3 +178,19 @@ class TestFiles:
 
     def test_a_rare_text_is_not(self, drafts):
         assert "Smith" not in drafts.from_files([*map(str, list(range(18, 88)) * 2), "89, see Smith"])
+
+
+def test_the_ends_of_a_score_are_named(drafts):
+    output = drafts.from_codebook(f"x,integer,0 = IAP; {SCALE}; 8 = DK,,", f"--target x {LINEAR}")
+    assert "note: These codes end a scale, and count as scores: 'x' has 0 = 'IAP' and 5 = 'sehr gut'" in output
+
+
+def test_anchors_beside_refusals_need_limits(drafts):
+    output = drafts.from_codebook("x,integer,1 = Izquierda; 10 = Derecha; 98 = N.S.; 99 = N.C.,,")
+    assert "may be a scale that lists only its labelled points" in output
+
+
+def test_the_label_none_is_a_level_among_labelled_numbers(drafts):
+    labels = dict(enumerate(["1", "2", "3", "4", "5", "6", "7", "eight or more", "none"]))
+    drafts.from_files(list(labels), labels)
+    assert set(drafts.column["levels"]) == set(labels.values())
