@@ -1,5 +1,7 @@
 """How many members must approve a study, and how many absences a derived study allows."""
 
+from unittest.mock import patch
+
 import pytest
 
 from fedbucket.aggregator.studies import required_version
@@ -69,3 +71,16 @@ def test_derived_studies_keep_their_share_of_absences_and_a_demand_for_all(tmp_p
     assert start("fewer", f"--from first {without}") == (16, 13, 15)
     assert start("strict", "--from first --set study.approvals=all") == (20, 16, 20)
     assert start("next", f"--from strict {without}") == (16, 13, 16)
+
+
+@pytest.mark.lengthy
+def test_an_older_member_makes_all_approvals_necessary(tmp_path):
+    parties = Parties(tmp_path)
+    parties.invite()
+    sites = [f"site-{number}" for number in range(10)]
+    parties.admit(*sites)
+    with patch("fedbucket.protocol.consortium.heartbeats.__version__", "0.10.0"):
+        parties.poll(sites[0])
+    output = parties.parent("start federation.toml --name first --purpose Test --yes --set round.quorum=8")
+    assert "One refusal then ends it" in output
+    assert read_settings(parties.store, "cardio.first").needed_to_start == 10
