@@ -14,6 +14,7 @@ from functools import partial
 
 import pytest
 
+from fedbucket.aggregator.next_model import read_outcome
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.deployment.self_hosted.client_loop import Participation
@@ -132,3 +133,17 @@ def test_excluded_client_neither_trains_nor_pays(
     )
     # The run waited for cedar's shares in round 0, but not for the excluded birch in round 1.
     assert federation.clock.now - began < settings.secure_aggregation.unmask_deadline + settings.round.deadline
+
+
+def test_only_a_site_that_gave_no_shares_replaces_its_opponent_as_a_suspect() -> None:
+    federation = MaskedFederation(masked_settings(rounds=2, secure_aggregation={"unmask_deadline": 100})).start()
+
+    def alder(round_: int) -> None:
+        if round_ == 0:
+            upload_or_accuse_birch(federation)
+        else:
+            client_rounds.train(federation.client("alder"), "orchard", round_)
+
+    run_with_attacker(federation, alder, dropouts={("cedar", 0)})
+    outcome = read_outcome(federation.parent_bucket, "orchard", 1)
+    assert (outcome.void_because, outcome.suspects) == ("answers", ("alder",))

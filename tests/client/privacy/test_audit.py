@@ -181,3 +181,12 @@ def test_the_threshold_lies_midway_between_separate_scores():
     lowest_present = present[:20].min()
     assert report.threshold == pytest.approx((highest_absent + lowest_present) / 2)
     assert report.false_positive_rate == pytest.approx(1 - 0.025 ** (1 / 20))  # the bound for no error in 20
+
+
+@pytest.mark.parametrize(("hits", "false_alarms"), [(0.6, 0.01), (0.99, 0.4)], ids=["present", "absent"])
+def test_the_general_bound_is_the_better_guess_of_the_definition(hits, false_alarms):
+    def make_scores(rate):
+        return np.tile((np.arange(100) < 100 * rate) * 1.0, 2000)
+
+    result = audited_epsilon(make_scores(hits), make_scores(false_alarms), delta=0.1, gaussian=False)
+    assert math.log(0.5 / 0.01) - 0.1 < result.epsilon < math.log(0.5 / 0.01)
