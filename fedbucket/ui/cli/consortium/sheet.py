@@ -7,11 +7,11 @@ import click
 
 from fedbucket.protocol.settings import read_federation
 from fedbucket.studies.approve.review_sheet import write_draft_sheet
-from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, plain_errors
 
 
 @click.command(name="sheet")
-@click.argument("federation", type=FILE)
+@click.argument("federation", type=FEDERATION_FILE)
 @click.option("--purpose", metavar="TEXT", help="Why the study is run.")
 @click.option("--coordinator", metavar="NAME", help="The coordinating organisation.")
 @click.option(

@@ -8,14 +8,14 @@ import click
 
 from fedbucket.deployment.cloud.doctor import diagnose
 from fedbucket.protocol.probing import Finding
-from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, plain_errors
 
 _DEFAULT_WAIT = 660  # seconds: ten minutes until the functions' timer next runs, and one minute for their answer
 _VERDICTS = {True: "ok", False: "WRONG", None: "?"}  # by `Finding.sound`: passed, failed, or not checked
 
 
 @click.command(name="doctor")
-@click.argument("settings", type=FILE, metavar="SETTINGS", required=False)
+@click.argument("settings", type=FEDERATION_FILE, metavar="SETTINGS", required=False)
 @click.option("--here", is_flag=True, help="Check this machine, if it takes part without cloud functions.")
 @click.option(
     "--wait",

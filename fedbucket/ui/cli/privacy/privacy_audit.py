@@ -16,14 +16,14 @@ from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.extras import require_extra
 from fedbucket.protocol.privacy.guarantee import format_guarantee
 from fedbucket.protocol.settings import FederationSettings, read_federation
-from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, plain_errors
 
 if TYPE_CHECKING:
     from fedbucket.studies.audit.result import Audited
 
 
 @click.command(name="audit")
-@click.argument("federation", type=FILE)
+@click.argument("federation", type=FEDERATION_FILE)
 @click.option("--client", metavar="ID", help="Site to audit  [default: the first of the roster]")
 @click.option(
     "--trials",

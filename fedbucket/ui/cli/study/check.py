@@ -42,14 +42,14 @@ from fedbucket.tables.detect.file_section import format_declaration, place_headi
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.ui.cli.naming import study_option
-from fedbucket.ui.cli.terminal import FILE, format_readable_json, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, format_readable_json, plain_errors
 from fedbucket.wording import join_first_few
 
 _FIX_PASSES = 2  # correcting the encoding can reveal more columns to correct
 
 
 @click.command(name="check")
-@click.argument("client", type=FILE)
+@click.argument("client", type=FEDERATION_FILE)
 @study_option(metavar="NAME|FILE", help="The study's name, or its federation.toml.")
 @click.option("--table", metavar="NAME", help="Which of your tables  [default: the one that the study uses]")
 @click.option("--fix", is_flag=True, help="Write the detected [file] section into CLIENT, then check again.")

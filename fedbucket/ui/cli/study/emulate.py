@@ -25,7 +25,7 @@ from fedbucket.reports.runs.folder import read_folder
 from fedbucket.studies.propose.trial_text import describe_privacy
 from fedbucket.ui.cli.brief import echo_lines, format_notices
 from fedbucket.ui.cli.output.results import relative_path, results_in_words
-from fedbucket.ui.cli.terminal import FILE, INIT, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, INIT, plain_errors
 
 if TYPE_CHECKING:
     from fedbucket.local.emulators.local_cloud import LocalCloud
@@ -37,7 +37,7 @@ _ADVICE_AFTER_CTRL_C = "the run's folder keeps what was uploaded. If the study w
 
 
 @click.command(name="emulate")
-@click.argument("federation", type=FILE)
+@click.argument("federation", type=FEDERATION_FILE)
 @click.option("--cloud", type=click.Choice(list(_CLOUDS)), default="gcp", show_default=True, help="The cloud.")
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
 @INIT

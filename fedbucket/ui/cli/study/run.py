@@ -21,7 +21,7 @@ from fedbucket.ui.cli.changes import parse_change
 from fedbucket.ui.cli.output.compare import format_comparison
 from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.ui.cli.study.emulators import run_on_emulators
-from fedbucket.ui.cli.terminal import FILE, INIT, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, INIT, plain_errors
 
 _TUNING_WARNING = "tuning settings on private data is outside any privacy guarantee: no ledger counts it"
 
@@ -30,7 +30,7 @@ _CANNOT_RESUME = "its models were in memory and are lost, and a simulation canno
 
 
 @click.command(name="run")
-@click.argument("federation", type=FILE)
+@click.argument("federation", type=FEDERATION_FILE)
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
 @INIT
 @click.option("--chaos", type=int, metavar="SEED", help="Inject duplicate, late and reordered events, and failures.")

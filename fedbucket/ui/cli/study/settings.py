@@ -8,14 +8,14 @@ import click
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, format_promised_epsilon
 from fedbucket.protocol.settings import FederationSettings, read_federation
-from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, plain_errors
 
 _FINGERPRINT_DIGITS = 30
 _GROUP_DIGITS = 5
 
 
 @click.command(name="settings")
-@click.argument("federation", type=FILE)
+@click.argument("federation", type=FEDERATION_FILE)
 @click.option(
     "--fingerprints", is_flag=True, help="Print fingerprints of the settings and keys, to compare out of band."
 )

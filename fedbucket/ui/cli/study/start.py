@@ -44,7 +44,7 @@ from fedbucket.ui.cli.study.start_text import (
     format_proposal,
     list_requirement_warnings,
 )
-from fedbucket.ui.cli.terminal import FILE, INIT_HELP, TASK, is_interactive, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, INIT_HELP, TASK, is_interactive, plain_errors
 
 _NO_INITIAL_WEIGHTS = (
     "pass --task for its initial weights, --init for given weights, or both to check the weights against the task. "
@@ -114,7 +114,7 @@ _EXAMPLES = {
 
 
 @click.command(name="start", cls=SectionedCommand, sections=_SECTIONS, examples=_EXAMPLES)
-@click.argument("federation", type=FILE, required=False)
+@click.argument("federation", type=FEDERATION_FILE, required=False)
 def command(
     federation: Path | None,
     parent: str,

@@ -15,12 +15,12 @@ from fedbucket.reports.render.text import describe_result
 from fedbucket.ui.cli.brief import echo_lines, format_command, format_notices, wrap
 from fedbucket.ui.cli.naming import find_deployed_bucket
 from fedbucket.ui.cli.output.results import describe_privacy, relative_path
-from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.ui.cli.terminal import FEDERATION_FILE, plain_errors
 from fedbucket.wording import count
 
 
 @click.command(name="statistics")
-@click.argument("federation", type=FILE, required=False)
+@click.argument("federation", type=FEDERATION_FILE, required=False)
 @click.option(
     "--epsilon",
     type=float,
