@@ -54,8 +54,9 @@ _CLIPPED_WEIGHTS = (
 )
 _SINGLE_EXAMPLE = (
     "Under privacy per example, each batch has one example, so its first axis has the length 1. Give the output and "
-    "the target the shapes that the loss expects. For a model with one output, use targets of shape (examples, 1), or "
-    "call squeeze(-1) on the output. A plain squeeze() would remove the first axis too"
+    "the target the shapes that the loss expects. Cross entropy takes class indices of shape (examples,). A loss on "
+    "one output needs both in the same shape, and squeeze(-1) turns (examples, 1) into (examples,). A plain squeeze() "
+    "would remove the first axis too"
 )
 
 
