@@ -70,6 +70,19 @@ class Encoder(nn.Module):
         return self.layer(x, src_key_padding_mask=is_padding)
 
 
+class Viewed(nn.Module):
+    """A convolution of images with group normalisation, whose output is flattened by `view` and changed in place."""
+
+    def __init__(self, random: Random, tokens: int, width: int) -> None:
+        super().__init__()
+        self.convolution = nn.Conv2d(1, 6, 3, padding=1)
+        self.norm = nn.GroupNorm(random.choice((1, 2, 3)), 6)
+
+    def forward(self, x: Tensor) -> Tensor:
+        images = nn.functional.max_pool2d(self.norm(self.convolution(x[:, None])), 2)
+        return images.view(len(x), -1).relu_()
+
+
 def _choose_head_count(random: Random, width: int) -> int:
     return random.choice([heads for heads in (1, 2, 3, 5) if width % heads == 0])
 
@@ -112,6 +125,7 @@ BODIES: Mapping[str, Callable[[Random, int, int], nn.Module]] = {
     "transformer": Encoder,
     "layer norm": _layer_norm,
     "group norm": _group_norm,
+    "view": Viewed,
     "embedding": lambda random, tokens, width: Tokens(width),
     "tied weights": lambda random, tokens, width: Tied(width, random.randint(2, 9)),
 }

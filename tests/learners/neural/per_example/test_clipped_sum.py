@@ -225,7 +225,7 @@ def parametrised():
 
 # Each entry has a function that builds the model, and the names of the weights whose layers are hooked. A layer is
 # not hooked if it runs twice, shares a parameter, or has an input that is later changed in place. Unsupported layers
-# and options, such as Conv1d and padding="same", are not hooked either.
+# and options, such as Conv3d and padding="same", are not hooked either.
 MODELS = {
     "all linear": (
         lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3, bias=False)),
@@ -261,7 +261,14 @@ MODELS = {
     ),
     "a convolution of one image": (lambda: nn.Sequential(nn.Unflatten(1, (1, 2, 3)), UnbatchedConvolution()), set()),
     "a convolution with padding by name": (lambda: convolution(3, 3, padding="same"), set()),
-    "no linear layer": (lambda: nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 3, 6), nn.Flatten()), set()),
+    "no linear layer": (
+        lambda: nn.Sequential(nn.Unflatten(1, (1, 1, 2, 3)), nn.Conv3d(1, 3, (1, 2, 3)), nn.Flatten()),
+        set(),
+    ),
+    "a convolution of a signal": (
+        lambda: nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 3, 6), nn.Flatten()),
+        {"1.weight"},
+    ),
     "smooth activations": (
         lambda: nn.Sequential(nn.Linear(6, 3), nn.Mish(inplace=True), nn.SiLU(), nn.Mish()),
         {"0.weight"},
