@@ -56,10 +56,10 @@ from fedbucket.learners.neural.frozen_weights import list_frozen, watch_frozen
 from fedbucket.learners.neural.keras_models import list_keras_notes
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.model_building import build_trial_model
-from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, Unloadable
 from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.learners.neural.per_example.non_raising import INVALID_VALUES
-from fedbucket.learners.neural.per_example.path_choice import PathChooser
+from fedbucket.learners.neural.per_example.path_choice import PathChooser, has_no_inputs
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, count_slots
 from fedbucket.learners.neural.per_example.synthetic_rows import vary_synthetic_rows
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
@@ -69,6 +69,7 @@ from fedbucket.learners.neural.training import derive_seed, digest
 from fedbucket.learners.neural.weights import list_floating
 from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.visible import escape_invisible
 
 # Apple's GPU. Training itself refuses example-level privacy there, so the checks of single rows' gradients skip it.
 _DEVICE_WITHOUT_EXAMPLE_DP = "mps"
@@ -177,9 +178,10 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
     notes = [zeros_note] if total.non_finite else []
     if settings.is_self_tuning:
         notes += note_large_inputs(task, sample)
+    chooser = PathChooser(own_model.make_general_path(module, task.loss), own_model)
+    notes += _note_general_path(task, sum_rows, chooser)
     if client.micro_batch is None:
-        general = own_model.make_general_path(module, task.loss)
-        notes += _note_shapes(task, sum_rows, PathChooser(general, own_model))
+        notes += _note_shapes(task, sum_rows, chooser)
     return notes
 
 
@@ -357,6 +359,20 @@ def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], devi
         loss.backward()  # type: ignore[no-untyped-call]
     gradients = (weight.grad for weight in module.parameters() if weight.grad is not None)
     return any(gradient.norm() > _CLEAR_GRADIENT for gradient in gradients)
+
+
+def _note_general_path(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
+    """Name what keeps the model off the vectorised path, if most rows took the general path."""
+    if sums.lazy.singles <= len(sums.rows) / 2:
+        return []
+    with task.blamed("training"):
+        rows = map(sums.rows.load, range(len(sums.rows)))
+        usable_rows = (row for row in rows if not isinstance(row[0], Unloadable) and not has_no_inputs(row))
+        row = next(usable_rows, None)
+        obstacle = None if row is None else chooser.find_obstacle(row)
+    if obstacle is None:
+        return []
+    return [f"examples are computed one at a time, which can be several times slower: {escape_invisible(obstacle)}"]
 
 
 def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
