@@ -36,6 +36,7 @@ from fedbucket.client.privacy.noise import system_normals
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.masking.numbers import fixed_point_of
 from fedbucket.protocol.records import UnmaskRequest
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.stores.memory import MemoryStore
@@ -106,7 +107,7 @@ def _measure_flower(task: Task, cache: Path) -> dict[str, float]:
 
 def _measure_fedbucket(task: Task) -> dict[str, float]:
     """Return the CPU times of a round with fedbucket, and check its model against the unmasked updates."""
-    round_ = _Round(task)
+    round_ = Round(task)
     masking_seconds = [round_.upload(client) for client in round_.present]
     round_.time += round_.settings.round.deadline  # the parent waits for the dropped clients until the deadline
     server_seconds = _seconds(round_.aggregate)  # fixes the list of updates and requests the shares
@@ -123,7 +124,7 @@ def _measure_fedbucket(task: Task) -> dict[str, float]:
     }
 
 
-class _Round:
+class Round:
     """Round 0 of a federation whose clients send random updates.
 
     Attributes:
@@ -183,8 +184,9 @@ class _Round:
     def check(self) -> None:
         """Raise AssertionError unless the next model is the mean of the noisy updates."""
         model = layout.load(self.store.read(str(keys.Model(NAME, 1))))["weights"]
+        rounding = fixed_point_of(self.settings).step / EXAMPLES  # each update is rounded by less than a step
         # `release_share` has multiplied each update by its client's number of examples.
-        np.testing.assert_allclose(model, self._sum / (EXAMPLES * len(self.present)), rtol=0, atol=1e-3)
+        np.testing.assert_allclose(model, self._sum / (EXAMPLES * len(self.present)), rtol=0, atol=rounding)
 
     def _party(self, client: str) -> Party:
         """Return what a client needs for masking: its key, and the round and model to which its secrets are bound."""

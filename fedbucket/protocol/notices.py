@@ -70,6 +70,7 @@ WarningCode = Literal[
     "unused-settings",
     "excess-noise",
     "few-rounds",
+    "many-masked-sites",
     "maximised-error",
     "no-evaluation",
     "doubtful-column",

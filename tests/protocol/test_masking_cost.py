@@ -1,0 +1,34 @@
+"""The forecast of secure aggregation matches real messages, and a study of over 100 sites gets it as a warning."""
+
+import pytest
+
+from benchmarks.secure.masked_round import measure
+from benchmarks.secure.masking import Round, Task
+from fedbucket.protocol.masking.cost import count_share_bytes, estimate_request_bytes, warn_of_many_masked_sites
+from fedbucket.wording import size
+
+
+def masked_settings(sites):
+    return Round(Task(clients=sites, dropped=0, parameters=10)).settings
+
+
+def test_forecast_matches_the_bytes_of_a_round():
+    measured = measure(sites=20)
+    weight_bytes = 4000
+    assert measured["site_request_bytes"] == pytest.approx(estimate_request_bytes(20), rel=0.03)
+    assert measured["site_upload_bytes"] - weight_bytes == pytest.approx(count_share_bytes(20), rel=0.15)
+
+
+def test_warning_states_the_bytes_and_the_time():
+    (notice,) = warn_of_many_masked_sites(masked_settings(101))
+    assert notice.severity == "warning"
+    assert size(count_share_bytes(101)) in str(notice)
+    assert "CPU time" in str(notice)
+
+
+def test_hundred_sites_get_no_warning():
+    assert warn_of_many_masked_sites(masked_settings(100)) == []
+
+
+def test_study_without_masks_gets_no_warning():
+    assert warn_of_many_masked_sites(masked_settings(101).model_copy(update={"secure_aggregation": None})) == []
