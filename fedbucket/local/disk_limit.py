@@ -1,4 +1,7 @@
-"""Bound a run's disk use by pruning the updates of early rounds once all updates exceed a limit."""
+"""Bound a run's disk use by pruning the updates of early rounds once all updates exceed a limit.
+
+A simulation also drops the unmasking requests of closed rounds, which nothing reads again.
+"""
 
 from collections.abc import Mapping
 from functools import cached_property
@@ -6,6 +9,7 @@ from typing import Protocol
 
 from fedbucket.deployment.self_hosted import retention
 from fedbucket.protocol import keys
+from fedbucket.protocol.masking.cost import count_share_bytes, estimate_request_bytes
 from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
@@ -46,9 +50,10 @@ class DiskLimit:
         # `is_lasting` is false for a simulation, whose buckets do not outlive the run.
         self._keep_bytes = keep_bytes if run.is_lasting else min(keep_bytes, _SIMULATION_LIMIT)
         self._pruned_below = 0  # earlier rounds have nothing left to prune
+        self._requests_dropped_below = 0
 
     def estimate_peak_bytes(self, settings: FederationSettings, model_bytes: int) -> int:
-        """Return the largest number of bytes that models and updates will occupy in a simulation's memory.
+        """Return the largest number of bytes that models, updates and requests occupy in a simulation's memory.
 
         Each update counts once, because both of its copies are the same object in memory. A run on disk ignores the
         estimate.
@@ -58,10 +63,14 @@ class DiskLimit:
         # One round more than allowed, because old rounds are pruned only after a new round has closed.
         stored_rounds = min(settings.total_rounds, self._count_allowed_rounds(update_bytes) + 1)
         updates = settings.clients_per_round * stored_rounds
-        return model_bytes * models + update_bytes * updates
+        clients = len(settings.client)
+        request_bytes = clients * estimate_request_bytes(clients) if settings.secure_aggregation else 0
+        return models * model_bytes + updates * update_bytes + request_bytes
 
     def enforce(self, newest: int) -> str | None:
         """Prune the updates of old rounds. Return a note for the user on the first pruning, and otherwise None."""
+        if self._settings.secure_aggregation and not self._run.is_lasting:
+            self._drop_requests_below(newest)
         model_bytes = self._run.parent.stat(str(keys.Model(self._federation, newest))).size
         allowed_rounds = self._count_allowed_rounds(_estimate_update_bytes(self._settings, model_bytes))
         stored_rounds = newest - self._pruned_below
@@ -83,6 +92,12 @@ class DiskLimit:
     def _settings(self) -> FederationSettings:
         return read_settings(self._run.parent, self._federation)
 
+    def _drop_requests_below(self, open_round: int) -> None:
+        for round_ in range(self._requests_dropped_below, open_round):
+            for client in self._clients:
+                self._run.parent.remove(str(keys.UnmaskRequest(self._federation, client, round_)))
+        self._requests_dropped_below = open_round
+
     def _count_allowed_rounds(self, update_bytes: int) -> int:
         bytes_per_round = _COPIES_PER_UPDATE * update_bytes * len(self._clients)
         return max(1, self._keep_bytes // bytes_per_round)
@@ -99,4 +114,7 @@ class DiskLimit:
 
 
 def _estimate_update_bytes(settings: FederationSettings, model_bytes: int) -> int:
-    return 2 * model_bytes if allows_moment_weights(settings) else model_bytes
+    """Return the size of an update. With many clients, a masked update consists mostly of secret shares."""
+    weight_bytes = 2 * model_bytes if allows_moment_weights(settings) else model_bytes
+    share_bytes = count_share_bytes(len(settings.client)) if settings.secure_aggregation else 0
+    return weight_bytes + share_bytes
