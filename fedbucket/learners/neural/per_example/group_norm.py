@@ -1,5 +1,6 @@
 """Group normalisation as a layer norm of each group, whose backward pass `vmap` can batch in one kernel."""
 
+import torch
 from torch import Tensor
 from torch.nn import functional
 
@@ -15,7 +16,7 @@ def group_norm(
     """Compute `torch.group_norm` or its namesake in `functional`, for an input of shape (images, channels, …)."""
     if input.numel() <= num_groups:  # torch refuses a single value per group, which normalisation would erase
         return functional.group_norm(input, num_groups, weight, bias, eps)
-    groups = input.unflatten(1, (num_groups, -1)).flatten(2)
+    groups = torch.unflatten(input, 1, (num_groups, -1)).flatten(2)
     normalised = functional.layer_norm(groups, groups.shape[2:], eps=eps).reshape(input.shape)
     output = normalised.movedim(1, -1)
     has_channels_last = input.stride(1) == 1

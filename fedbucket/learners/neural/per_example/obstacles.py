@@ -5,10 +5,9 @@ from pathlib import Path
 
 import torch
 
-import fedbucket
 from fedbucket.protocol.errors import UnsupportedModel
 
-_LIBRARIES = (Path(torch.__file__).parent, Path(fedbucket.__file__).parent)
+_LIBRARIES = (Path(torch.__file__).parent, Path(__file__).parents[3])  # the folders of torch and fedbucket
 
 
 def describe_error(error: BaseException) -> str:
