@@ -1,7 +1,11 @@
 """The forecast of secure aggregation matches real messages, and a study of over 100 sites gets it as a warning."""
 
-import pytest
+import warnings
 
+import pytest
+import torch
+
+import fedbucket
 from benchmarks.secure.masked_round import measure
 from benchmarks.secure.masking import Round, Task
 from fedbucket.protocol.masking.cost import count_share_bytes, estimate_request_bytes, warn_of_many_masked_sites
@@ -24,6 +28,15 @@ def test_warning_states_the_bytes_and_the_time():
     assert notice.severity == "warning"
     assert size(count_share_bytes(101)) in str(notice)
     assert "CPU time" in str(notice)
+
+
+@pytest.mark.lengthy
+def test_rehearsal_is_warned_before_it_starts():
+    data = torch.randn(101 * 20, 2), torch.arange(101 * 20) % 2
+    with warnings.catch_warnings(action="ignore"):
+        warnings.filterwarnings("error", "Secure aggregation among 101 sites")
+        with pytest.raises(fedbucket.StudyWarning):
+            fedbucket.simulate(torch.nn.Linear(2, 2), data, sites=101, rounds=1, baselines=False, quiet=True)
 
 
 def test_hundred_sites_get_no_warning():
