@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.rounding import format_percent, format_spent
+from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.notices import Notice, list_warning_texts, without_repeats
 from fedbucket.protocol.privacy.absence_cost import describe_absence_cost, describe_needed_approvals
 from fedbucket.protocol.privacy.promise import TotalEpsilon, state_total_epsilon
@@ -188,6 +189,8 @@ def _describe_updates(settings: FederationSettings) -> SummaryLine:
     if not settings.uses_dp:
         if settings.table is None and can_fit_scales(settings):
             notes += ("If the model has a Standardize layer, the first ones are exact histograms of its inputs.",)
+        if allows_moment_weights(settings):
+            notes += ("They also hold the sizes of our gradients, which doubles the uploads.",)
         if settings.uses_sums:
             key = "Exact sums"
         else:
