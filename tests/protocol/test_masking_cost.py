@@ -2,6 +2,7 @@
 
 import warnings
 
+import numpy as np
 import pytest
 import torch
 
@@ -9,6 +10,8 @@ import fedbucket
 from benchmarks.secure.masked_round import measure
 from benchmarks.secure.masking import Round, Task
 from fedbucket.protocol.masking.cost import count_share_bytes, estimate_request_bytes, warn_of_many_masked_sites
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.start import list_start_warnings
 from fedbucket.wording import size
 
 
@@ -37,6 +40,11 @@ def test_rehearsal_is_warned_before_it_starts():
         warnings.filterwarnings("error", "Secure aggregation among 101 sites")
         with pytest.raises(fedbucket.StudyWarning):
             fedbucket.simulate(torch.nn.Linear(2, 2), data, sites=101, rounds=1, baselines=False, quiet=True)
+
+
+def test_every_start_has_the_warning():
+    model = layout.dump({"weights": np.zeros(10, np.float32)}, {})
+    assert "many-masked-sites" in [notice.code for notice in list_start_warnings(masked_settings(101), model)]
 
 
 def test_hundred_sites_get_no_warning():

@@ -66,8 +66,8 @@ def test_review_states_large_storage(tmp_path):
     draft = tmp_path / "loop/federation.toml"
     run_successfully("start", draft, "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *changes)
     review = " ".join(members.approve("alder").output.split())
-    assert "800 MB at each site" in review
-    assert "`fedbucket client prune` leaves 800 kB" in review
+    assert "801 MB at each site" in review  # with the secret shares
+    assert "`fedbucket client prune` leaves 801 kB" in review
 
 
 def test_start_is_silent_about_small_storage(tmp_path):
