@@ -13,6 +13,7 @@ from fedbucket.protocol.masking.cost import count_share_bytes, estimate_request_
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.start import list_start_warnings
 from fedbucket.wording import size
+from tests.support.federations.connected import run_successfully
 
 
 def masked_settings(sites):
@@ -53,3 +54,10 @@ def test_hundred_sites_get_no_warning():
 
 def test_study_without_masks_gets_no_warning():
     assert warn_of_many_masked_sites(masked_settings(101).model_copy(update={"secure_aggregation": None})) == []
+
+
+@pytest.mark.lengthy
+def test_a_new_task_is_warned(tmp_path):
+    clients = [f"--client=site-{number}=100" for number in range(101)]
+    output = run_successfully("new", tmp_path / "study", "--epsilon", 4, *clients)
+    assert "Secure aggregation among 101 sites" in output

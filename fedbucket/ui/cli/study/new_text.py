@@ -6,6 +6,7 @@ from pathlib import Path
 from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.learners.tasks.few_steps import warn_of_few_steps
 from fedbucket.learners.tasks.score_results import summarise_scoring
+from fedbucket.protocol.masking.cost import warn_of_many_masked_sites
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.reports.content.study_notices import list_study_notices, warn_of_fixed_clipping
 from fedbucket.studies.create.templates import DP_SGD, TaskTemplate
@@ -90,7 +91,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
         yield from format_notices([*list_study_notices(settings), *warn_of_fixed_clipping(settings, classes)])
     elif template is None or template.private:  # the task also has settings for differential privacy
         yield "For differential privacy, create it with --epsilon 4."
-    yield from format_notices(warn_of_few_steps(settings))
+    yield from format_notices([*warn_of_few_steps(settings), *warn_of_many_masked_sites(settings)])
     if template is not None and template.needs:
         yield f"The task needs more packages: {template.needs}"
     yield from format_command("next: ", ["fedbucket", "run", str(file)])
@@ -108,7 +109,7 @@ def format_deployed_study(file: Path) -> Iterator[str]:
     yield from format_summary(f"Created {file}", {name: value for name, value in fields.items() if value})
     if settings.uses_dp:
         yield from format_notices([*list_study_notices(settings), *warn_of_fixed_clipping(settings, classes=None)])
-    yield from format_notices(warn_of_few_steps(settings))
+    yield from format_notices([*warn_of_few_steps(settings), *warn_of_many_masked_sites(settings)])
     yield "next: review it, enter each site's real number of examples, and send it to the sites"
 
 
