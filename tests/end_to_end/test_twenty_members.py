@@ -43,6 +43,7 @@ def run_study(parties, clock, name, options):
     parties.run("parent", f"new {name} --from rows.csv {options}")
     proposal = parties.parent(f"start {name}/federation.toml --name {name} --purpose Test --yes --set table.learned=[]")
     assert "delays the start by 14 days" in proposal
+    assert "pass --set study.wait=3d" in proposal
     settings = read_settings(parties.store, f"cardio.{name}")
     assert (settings.round.quorum, settings.needed_to_start) == (16, 18)
     assert "18 of the 20 members must approve" in parties.approve(name, *STARTERS)

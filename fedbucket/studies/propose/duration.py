@@ -49,21 +49,25 @@ def describe_duration(settings: FederationSettings, liveness: Liveness | None = 
     return duration
 
 
-def describe_delays(settings: FederationSettings) -> str:
-    """Return what an absent site and a silent member add to the duration; empty if the study needs all of them."""
-    sentences = []
+def describe_delays(settings: FederationSettings) -> dict[str, str]:
+    """Return what an absent site and a silent member add to the duration, each under its heading."""
+    delays = {}
     if allows_absences(settings):
         deadline = format_wait(settings.round.deadline)
-        sentences.append(
+        delays["Absences"] = (
             f"Each site that drops out holds up to {TOLERATED_MISSES} rounds for their deadline of {deadline}, and is "
             "then skipped until it returns."
         )
-    if settings.study is not None and settings.needed_to_start < len(settings.client):
-        sentences.append(
-            f"A member that neither approves nor declines delays the start by {format_wait(settings.study.wait)}. To "
-            "shorten that, and the wait for a quorum, pass --set study.wait=DURATION, such as 3d."
+    if settings.study is not None and settings.round.quorum < len(settings.client):
+        wait = format_wait(settings.study.wait)
+        effect = f"delays the start by {wait}"
+        if settings.needed_to_start == len(settings.client):
+            effect = f"holds the study for {wait}, and then ends it"
+        delays["Silence"] = (
+            f"A member that neither approves nor declines {effect}. To shorten that, and the wait for a quorum, pass "
+            "--set study.wait=3d, for example."
         )
-    return " ".join(sentences)
+    return delays
 
 
 def explain_duration(settings: FederationSettings) -> str:

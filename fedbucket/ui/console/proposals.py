@@ -118,7 +118,7 @@ def render_preview(
         outdated_members_question = ask_to_propose(list(prepared.outdated_members))
     # The page adds its own CSRF token. Browsers send line breaks as CR LF, and `render` would escape the CR.
     hidden_fields = [(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"]
-    notes = [*prepared.notes, starting.describe_absences(settings), *filter(None, [describe_delays(settings)])]
+    notes = [*prepared.notes, starting.describe_absences(settings), *describe_delays(settings).values()]
     origin = find_origin(store, prepared)
     earlier_training = trace_origins(store, settings, origin)
     prepared = prepared.with_notices(warn_of_trained_weights(store, settings, origin))
