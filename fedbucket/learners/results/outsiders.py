@@ -37,5 +37,5 @@ def warn_of_outsiders(settings: FederationSettings, outsiders: tuple[str, ...]) 
     yield Notice(
         "missing-sites",
         f"The study ran without {series(outsiders)}.",
-        f"All figures describe the other {others} sites, which hold {format_percent(share)} of the declared rows.",
+        f"It started with the other {others} sites, which hold {format_percent(share)} of the declared rows.",
     )

@@ -84,7 +84,7 @@ def _list_exclusions(
         columns_by_reason: the columns whose cells can exclude a row; empty if the summary does not record them.
     """
     if counts is None:
-        return [_EXCLUSIONS["without_outcome"]]
+        return [_EXCLUSIONS[reason] for reason in ("without_outcome", *columns_by_reason.keys() & {"incomplete"})]
     phrases = []
     for reason, phrase in _EXCLUSIONS.items():
         if reason not in counts or not can_occur(settings, reason, counts[reason]):
