@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.protocol.outsiders import OUTSIDERS, parse_outsiders
 from fedbucket.aggregator.strategies.decision import Inputs
 from fedbucket.aggregator.strategies.stripes import Out, discard
 from fedbucket.protocol.absences import ABSENCES, Absences, purpose_of
@@ -23,6 +22,7 @@ from fedbucket.protocol.errors import SumNormExceeded
 from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.masking.numbers import client_noise_sd, max_sum_round_norm, sum_fixed_point
 from fedbucket.protocol.model_file import PRIVACY, SUM_DIGEST, TABLE, model_file
+from fedbucket.protocol.outsiders import LARGEST_SITE, OUTSIDERS, parse_outsiders
 from fedbucket.protocol.records import Summary
 from fedbucket.protocol.sums import SUM, State, SumRound, Total
 from fedbucket.protocol.weights import layout
@@ -30,7 +30,7 @@ from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
 
 TOLERANCE = 1e-6  # relative to an element's magnitude plus the median nonzero magnitude in its tensor
 _ABSOLUTE_TOLERANCE = 1e-9  # for a tensor that is zero apart from rounding
-_CARRIED = (TABLE, PRIVACY, OUTSIDERS)  # the metadata that every model takes from model 0
+_CARRIED = (TABLE, PRIVACY, OUTSIDERS, LARGEST_SITE)  # the metadata that every model takes from model 0
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,8 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     present_share_of_rows = sum(declared_row_counts) / sum(entry.examples for entry in starters)
     present = {member.record.client for member in inputs.members}
     absent = sorted({entry.id for entry in starters} - present)
-    return Total(values, noise_sd, present_share_of_rows, totals_by_client, tuple(absent), outsiders)
+    largest_site = inputs.model.layout.metadata.get(LARGEST_SITE)
+    return Total(values, noise_sd, present_share_of_rows, totals_by_client, tuple(absent), outsiders, largest_site)
 
 
 def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mapping[str, str]) -> SolvedModel:

@@ -7,7 +7,6 @@ summaries in `rounds/`, on which the full status of `inspection` is based.
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
-from fedbucket.protocol.outsiders import read_outsiders
 from fedbucket.aggregator.diagnostics.inspection import AnswerStatus, Status
 from fedbucket.protocol import keys
 from fedbucket.protocol.attendance import read_turnout
@@ -15,6 +14,7 @@ from fedbucket.protocol.endings import DISCARDING, RunOutcome
 from fedbucket.protocol.errors import AccessDenied, NotFound
 from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.listing import list_keys
+from fedbucket.protocol.outsiders import read_outsiders
 from fedbucket.protocol.public import (
     final_reason,
     is_stopped,

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from fedbucket.protocol.absences import Absences, MissingSites, parse_absences
 from fedbucket.protocol.errors import InvalidTensorFile
-from fedbucket.protocol.outsiders import parse_outsiders
+from fedbucket.protocol.outsiders import LARGEST_SITE, parse_outsiders
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.protocol.privacy.statement import privacy_statement
@@ -42,6 +42,7 @@ class TableModelFile:
         missing_by_kind: the clients that the last completed round of each kind lacked. The file does not record this
             either, so a caller with the bucket sets it.
         outsiders: the members that the study started without.
+        largest_site: the largest of the other members, if there are outsiders.
     """
 
     table: Table
@@ -53,6 +54,7 @@ class TableModelFile:
     absences: Absences = field(default_factory=Absences)
     missing_by_kind: Mapping[str, MissingSites | None] = field(default_factory=dict)
     outsiders: tuple[str, ...] = ()
+    largest_site: str | None = None
 
     def find_missing(self, kind: str) -> MissingSites | None:
         """Return the clients that the last completed round of a kind lacked, or may have lacked; None if it had all.
@@ -100,4 +102,5 @@ def read_model_file(data: bytes, source: str) -> TableModelFile | None:
         personalized_for=client,
         absences=parse_absences(metadata, source) or Absences(),
         outsiders=parse_outsiders(metadata),
+        largest_site=metadata.get(LARGEST_SITE),
     )

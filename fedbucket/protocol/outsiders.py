@@ -14,6 +14,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 
 OUTSIDERS = "outsiders"
+LARGEST_SITE = "largest_site"  # beside that field: the largest of the other sites
 OUTSIDERS_VERSION = "0.11.0"  # the first version whose results read that field
 
 
@@ -47,9 +48,15 @@ def list_outsiders(settings: FederationSettings, opening: Opening) -> tuple[str,
     return tuple(client for client in settings.roster if client not in opening.ready)
 
 
-def format_outsiders(outsiders: Collection[str]) -> str:
-    """Return the value of the metadata field."""
-    return ",".join(sorted(outsiders))
+def find_largest_site(settings: FederationSettings, outsiders: Collection[str]) -> str:
+    """Return the site with the most declared rows that is no outsider; among equals, the first by id."""
+    sites = [client for client in settings.roster if client not in outsiders]
+    return max(sites, key=lambda client: settings.declared(client).examples)
+
+
+def format_outsiders(settings: FederationSettings, outsiders: Collection[str]) -> dict[str, str]:
+    """Return the metadata fields."""
+    return {OUTSIDERS: ",".join(sorted(outsiders)), LARGEST_SITE: find_largest_site(settings, outsiders)}
 
 
 def parse_outsiders(metadata: Mapping[str, str]) -> tuple[str, ...]:

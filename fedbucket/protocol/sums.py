@@ -63,6 +63,7 @@ class Total:
         parts: each client's own sum, in a study with per-site results.
         absent: the clients that did not take part in this round.
         outsiders: the clients that the study started without. They are not among the absent ones.
+        largest_site: the largest of the other clients, if there are outsiders.
     """
 
     values: NDArray[np.float64]
@@ -71,6 +72,7 @@ class Total:
     parts: Mapping[str, "Total"] = field(default_factory=dict)
     absent: tuple[str, ...] = ()
     outsiders: tuple[str, ...] = ()
+    largest_site: str | None = None
 
     @property
     def extrapolated(self) -> "Total":

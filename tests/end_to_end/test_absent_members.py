@@ -19,7 +19,7 @@ from tests.support.studies.parties import Parties
 from tests.support.studies.virtual_time import VirtualClock
 
 pytestmark = pytest.mark.lengthy
-SIZES = {"alder": 900, "birch": 700, "cedar": 600, "elm": 500}
+SIZES = {"alder": 900, "birch": 600, "cedar": 700, "elm": 500}
 STARTERS = ("birch", "cedar", "elm")
 UNMASKED = "--no-secure-aggregation"
 
@@ -74,20 +74,23 @@ def read_report(parties, name):
 
 def test_a_regression_gets_another_reference_site(parties):
     summary = run_without_alder(parties, "odds", "--model glm --no-privacy")
-    reference = smf.logit("died ~ age + C(site)", parties.rows).fit(disp=0)
+    reference = smf.logit("died ~ age + C(site, Treatment('cedar'))", parties.rows).fit(disp=0)
     regression = summary["regression"]
     terms = [(term["term"], term["estimate"], term["standard_error"]) for term in regression["coefficients"]]
-    names = {"(intercept)": "Intercept", "age": "age", "site: cedar": "C(site)[T.cedar]", "site: elm": "C(site)[T.elm]"}
+    names = {"(intercept)": "Intercept", "age": "age"}
+    names |= {f"site: {site}": f"C(site, Treatment('cedar'))[T.{site}]" for site in ("birch", "elm")}
     assert terms == [
         (term, pytest.approx(reference.params[name]), pytest.approx(reference.bse[name], rel=1e-5))
         for term, name in names.items()
     ]
     assert (regression["rows"], regression["cases"]) == (len(parties.rows), parties.rows.died.sum())
     report = read_report(parties, "odds")
-    assert "The study ran without alder. All figures describe the other 3 sites" in report
-    assert "compared with birch" in report
+    assert "The study ran without alder. It started with the other 3 sites" in report
+    assert "compared with cedar" in report
     assert "birch, cedar and elm ·" in report
     assert "missing from" not in report
+    predicted = parties.run("alder", "predict client.toml rows.csv --study odds --out risks.csv")
+    assert "fitted without rows of alder" in predicted
 
 
 def test_per_site_statistics_count_only_the_starters(parties):

@@ -11,6 +11,7 @@ regression's section in `[table]`.
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -21,7 +22,7 @@ from fedbucket.learners.regression import families
 from fedbucket.learners.regression.cox import partial_likelihood
 from fedbucket.learners.regression.design import SITE, Design, pack_symmetric, packed_size, unpack_symmetric
 from fedbucket.learners.regression.life_table import LifeTable
-from fedbucket.learners.regression.outsiders import find_pinned
+from fedbucket.learners.regression.outsiders import Outsiders, find_pinned
 from fedbucket.learners.regression.state import ExactState, FitCounts, LastStep
 from fedbucket.learners.regression.status import FitStatus, Withheld, model_tensors
 from fedbucket.learners.sums.learner import State, StudyParameters, SumLearner, Total
@@ -126,7 +127,7 @@ class ExactLearner(SumLearner):
             return state
         values = narrow(np.clip(total.values, -_LARGEST_DIGIT, _LARGEST_DIGIT))
         with np.errstate(all="ignore"):  # the totals are not trusted, and may overflow or give NaN
-            updates = self.step(round_, state, Total(values, 0.0, total.coverage, outsiders=total.outsiders))
+            updates = self.step(round_, state, replace(total, values=values, noise_sd=0.0))
             return self.sanitize({**state, **updates})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
@@ -149,7 +150,8 @@ class ExactLearner(SumLearner):
             return self._standardise(state, total.values)
         fit = ExactState(state)
         sums = self._unpack(total.values)
-        is_free = ~find_pinned(self._design, total.outsiders)  # a term without information keeps its coefficient of 0
+        # A term without information keeps its coefficient of 0.
+        is_free = ~find_pinned(self._design, Outsiders(total.outsiders, total.largest_site))
         sums = sums._replace(information=np.where(np.outer(is_free, is_free), sums.information, 0.0))
         updates = self._take_step(fit, sums)
         return updates | {"model.fitted_rounds": np.array([fit.fitted_rounds + 1])}

@@ -7,7 +7,7 @@ these sums to advance the *state*: the tensors of the global model. The *plan* l
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -207,9 +207,7 @@ class SumLearner(ABC):
         if total is not None:
             largest = _MAX_TOTAL_PER_ROW * (self.study.rows + total.noise_sd)
             values = np.clip(total.values, -largest, largest) / ROW_NORM
-            total = Total(
-                values, total.noise_sd / ROW_NORM, total.coverage, absent=total.absent, outsiders=total.outsiders
-            )
+            total = replace(total, values=values, noise_sd=total.noise_sd / ROW_NORM, parts={})
         return self.sanitize({**state, **self.step(round_, state, total)})
 
     def sanitize(self, state: State) -> State:

@@ -10,7 +10,7 @@ from benchmarks.tables.regression_tables import RealModel, load_model
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.outsiders import leave_out
+from fedbucket.learners.regression.outsiders import Outsiders, leave_out
 from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.learners.regression.planning.specification import change_section
 from fedbucket.learners.sums.learner import StudyParameters
@@ -40,7 +40,7 @@ def load(folder, is_survival=False, seed=0):
     return frame, *load_model(model, folder)
 
 
-def fit(table, sites, outsiders, noise_sd=0.0, seed=0):
+def fit(table, sites, outsiders, noise_sd=0.0, seed=0, largest=None):
     random = np.random.default_rng(seed)
     rows = join_columns([rows for index, rows in enumerate(sites) if f"site-{index}" not in outsiders])
     learner = choose_method(StudyParameters(table, PRIVATE_ROUNDS if noise_sd else 8, sum(SIZES), noise_sd))
@@ -49,8 +49,8 @@ def fit(table, sites, outsiders, noise_sd=0.0, seed=0):
         sd = learner.study.noise_at(planned.share)
         values = learner.row_sum(round_, state, Split(training=rows, held_out=rows.take(slice(0))))
         noised = values + sd * random.standard_normal(planned.size)
-        state = learner.advance(round_, state, Total(noised, sd, outsiders=outsiders))
-    return leave_out(RegressionModel(table, state), outsiders)
+        state = learner.advance(round_, state, Total(noised, sd, outsiders=outsiders, largest_site=largest))
+    return leave_out(RegressionModel(table, state), Outsiders(outsiders, largest))
 
 
 def fit_reference(frame, outsiders):
@@ -98,3 +98,14 @@ def test_a_private_survival_model_predicts_the_new_reference_site(tmp_path):
     rows = {name: values for name, values in sites[1].values.items() if name}  # without the site's old index
     risks = RegressionModel(model.table, model.state, site="site-1").at_horizon(1.0).outputs(rows)
     assert risks.mean() == pytest.approx((frame.query("site == 1").years < 1).mean(), abs=0.025)
+
+
+@pytest.mark.parametrize("noise_sd", [0.0, NOISE])
+def test_the_largest_other_site_becomes_the_reference(tmp_path, noise_sd):
+    frame, table, sites = load(tmp_path)
+    model = fit(change_section(table, site_penalty=bool(noise_sd)), sites, ("site-0",), noise_sd, largest="site-3")
+    assert model.design.sites == ("site-3", "site-1", "site-2", "site-4", "site-5")
+    reference = smf.logit("y ~ treated + C(site, Treatment(3))", frame.query("site > 0")).fit(disp=0).params
+    for name, coefficient in by_reference_name(model).items():
+        expected = reference[name.replace("(site)", "(site, Treatment(3))")]
+        assert coefficient.estimate == pytest.approx(expected, abs=0.15 if noise_sd else 1e-6)

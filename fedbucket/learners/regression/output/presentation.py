@@ -16,7 +16,7 @@ from fedbucket.learners.regression.output.method_text import describe_methods, d
 from fedbucket.learners.regression.output.notes import ASSUMES_VARIATION, SITE_LEVEL
 from fedbucket.learners.regression.output.site_forest import SiteForest
 from fedbucket.learners.regression.output.term_table import TermTable, tabulate_coefficients
-from fedbucket.learners.regression.outsiders import leave_out_effects
+from fedbucket.learners.regression.outsiders import Outsiders, leave_out_effects
 from fedbucket.learners.regression.private_fit.clipped import event_count_noise_sd
 from fedbucket.learners.results.exhibits import Exhibit
 from fedbucket.learners.results.flow import read_counts
@@ -29,6 +29,7 @@ from fedbucket.learners.results.stored_tables import ESTIMATE_COLUMNS, DataTable
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.learners.sums.learner import study_of
 from fedbucket.protocol.notices import Notice, without_repeats
+from fedbucket.protocol.outsiders import find_largest_site
 from fedbucket.protocol.settings import Category, FederationSettings, Table
 from fedbucket.wording import capitalize_first, format_compact, series
 
@@ -50,7 +51,8 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
         return StudyResult(title, methods=methods)
 
     estimates = parse_field(Estimates, summary["regression"], "regression")
-    terms = TermTable(Design(leave_out_effects(table, names.outsiders)), estimates, names)
+    outsiders = Outsiders(names.outsiders, find_largest_site(settings, names.outsiders))
+    terms = TermTable(Design(leave_out_effects(table, outsiders)), estimates, names)
     curves = None
     if table.survival and estimates.curves:
         curves = Curves(table.survival, estimates, names)

@@ -24,6 +24,7 @@ import numpy as np
 
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.learners.regression.outsiders import Outsiders
 from fedbucket.learners.regression.private_fit.caps import MEASUREMENTS_SHARE
 from fedbucket.learners.regression.private_fit.clipped_intervals import conclude, publish_point
 from fedbucket.learners.regression.private_fit.clipped_newton import ClippedNewton
@@ -225,7 +226,7 @@ class ClippedLearner(SumLearner):
         # Each site adds the same noise, whatever its size. So if a small site is absent, even the extrapolated total
         # can have less noise than planned. The fit then still assumes the planned noise.
         noise_sd = max(extrapolated.noise_sd, self.study.noise_at(planned.share))
-        full_total = Total(extrapolated.values, noise_sd, outsiders=total.outsiders)
+        full_total = Total(extrapolated.values, noise_sd, outsiders=total.outsiders, largest_site=total.largest_site)
         if stage == "totals":
             return self._newton.start(state, full_total)
         if stage in ("histogram", "last histogram"):
@@ -239,7 +240,9 @@ class ClippedLearner(SumLearner):
             # Move towards the solution, and then rescale the scores so that outliers are not clipped.
             updates = self._newton.approach(state, full_total, int(fit.fitted_rounds))
             updates |= self._newton.squeeze({**state, **updates})
-            updates |= publish_point(self._sums, state, ClippedState(updates).point, total.outsiders)
+            updates |= publish_point(
+                self._sums, state, ClippedState(updates).point, Outsiders(total.outsiders, total.largest_site)
+            )
             status = FitStatus.INCOMPLETE
         else:
             updates, status = self._take_measurement(state, full_total, total.coverage)
@@ -255,11 +258,12 @@ class ClippedLearner(SumLearner):
         """
         updates = self._newton.measure(state, total, coverage)
         solution = self._newton.solve({**state, **updates})
+        outsiders = Outsiders(total.outsiders, total.largest_site)
         if self._newton.is_too_noisy(state):
-            updates |= publish_point(self._sums, state, solution.point, total.outsiders)
+            updates |= publish_point(self._sums, state, solution.point, outsiders)
             return updates, FitStatus.TOO_NOISY
 
-        updates |= conclude(self._sums, state, solution, total.outsiders)
+        updates |= conclude(self._sums, state, solution, outsiders)
         # Give intervals only once more than half of the planned measurements are complete.
         if ClippedState(updates).tally.rounds > self._measurements / 2:
             return updates, FitStatus.CONVERGED

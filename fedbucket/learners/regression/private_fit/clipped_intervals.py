@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.outsiders import find_pinned, make_pinning
+from fedbucket.learners.regression.outsiders import NO_OUTSIDERS, Outsiders, find_pinned, make_pinning
 from fedbucket.learners.regression.private_fit.clipped_newton import Solution
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
@@ -55,7 +55,9 @@ _CONFLICT_LEVEL = 0.05  # the significance level at which slopes contradict the 
 _CAUCHY_ITERATIONS = 30
 
 
-def publish_point(sums: ClippedSums, state: State, point: Floats, outsiders: tuple[str, ...] = ()) -> dict[str, Floats]:
+def publish_point(
+    sums: ClippedSums, state: State, point: Floats, outsiders: Outsiders = NO_OUTSIDERS
+) -> dict[str, Floats]:
     """Return the model's coefficients for the parameters in `point`."""
     table = sums.design.table
     point = make_pinning(sums.design, sums.pieces, outsiders) @ point
@@ -69,7 +71,9 @@ def publish_point(sums: ClippedSums, state: State, point: Floats, outsiders: tup
     return {"model.coefficients": coefficients, "model.log_hazards": log_hazards}
 
 
-def conclude(sums: ClippedSums, state: State, solution: Solution, outsiders: tuple[str, ...] = ()) -> dict[str, Floats]:
+def conclude(
+    sums: ClippedSums, state: State, solution: Solution, outsiders: Outsiders = NO_OUTSIDERS
+) -> dict[str, Floats]:
     """Return the model's coefficients, their covariance, and why each term's interval is withheld."""
     design = sums.design
     fit = ClippedState(state)
