@@ -21,7 +21,7 @@ SITES = [f"site-{number:02}" for number in range(20)]
 DECLINES, SILENT, DIES, RETURNS = SITES[0], SITES[7], SITES[15], SITES[10]
 STARTERS = [site for site in SITES if site not in (DECLINES, SILENT)]
 REGRESSION = "--target died --model glm"
-NETWORK = "--target died --model mlp --rounds 8 --private-score"
+NETWORK = "--target died --model mlp --rounds 20 --private-score"
 
 
 def write_tables(root):

@@ -71,8 +71,9 @@ class _Schedule:
         consortium.sweep_parent()
         consortium.offline.clear()
         for client in self.having("late"):
+            relay.sweep(consortium.member(client))  # copies the opening
             relay.sweep(consortium.member(client))
-            assert not list(consortium.masking_keys[client].list("")), "a late approval keeps its key"
+            assert not consortium.ledger(client).chain().reservations, "a late approval keeps its reservation"
         self.run(self.random.randrange(120))
         consortium.offline.update(self.having("dies"))
         self.run(30)

@@ -21,7 +21,7 @@ def test_a_study_without_some_members_ends_soundly_under_crashes():
 
 
 MUTANTS = {
-    "a late approval keeps its key": Edit(
+    "a late approval keeps its reservation": Edit(
         "fedbucket.client.consortium.approvals:has_started_without", "member.id not in opening.ready", "False"
     ),
     "rounds ask the outsiders": Edit(

@@ -236,8 +236,7 @@ class TermTable:
         main_effects = self.main_effects(main) if main else []
         if main_effects:
             leading = max(main_effects, key=self._measure_evidence)
-            terms.remove(leading)
-            terms.insert(0, leading)
+            terms.sort(key=lambda term: term != leading)
         return {term: rank for rank, term in enumerate(terms)}
 
     def _measure_evidence(self, term: Term) -> float:
