@@ -139,9 +139,10 @@ def test_cold_instances_resume_and_download_each_image_once(function, downloads,
 
 def test_changed_images_are_reloaded_and_erased_ones_dropped(function, downloads):
     before = function.answer()
-    erased, replaced, copied, *_ = (function.prefix + path for path in function.paths)
+    replaced, copied, *erased = (function.prefix + path for path in function.paths[:14])
     content = function.bucket.read(copied)
-    function.bucket.remove(erased)
+    for name in erased:  # many, because a held-out image is not in these sums
+        function.bucket.remove(name)
     function.bucket.remove(replaced)
     added = {
         replaced: content,
