@@ -182,7 +182,7 @@ class ExternalActors:
         self._world.act(f"an operator restores {key}", _RESTORED_AFTER, partial(self.restore, key))
 
     def restore(self, key: str) -> None:
-        """Restore the content that the receipt or the outcome names, or else the original content.
+        """Restore the content that the parent has judged, or else the original content.
 
         These differ if the object was replaced before the parent first read it.
         """
@@ -195,6 +195,8 @@ class ExternalActors:
                     update = Receipt.from_bytes(parent.bytes_of(receipt_key), "receipt").update
                     if update is not None:
                         digest = update.sha256
+                    else:
+                        digest = self._find_rejected_digest(key, str(receipt_key))
             case keys.UnmaskAnswer(_, client, round_):
                 outcome_key = keys.Outcome(self._name, round_)
                 if parent.has(outcome_key):
@@ -203,3 +205,13 @@ class ExternalActors:
         # `known` has every content that the bucket has ever held, by digest.
         if not parent.has(key) or parent.read(key) != parent.known[digest]:
             parent.replace(key, parent.known[digest])
+
+    def _find_rejected_digest(self, key: str, receipt_key: str) -> str:
+        """Return the digest of the content that a receipt's writer saw. If it saw several, the original counts."""
+        parent = self._world.parent
+        writer = parent.first[receipt_key].by
+        original = parent.first[key].sha256
+        digests = {sha256(data) for task, seen_key, data in parent.seen if (task, seen_key) == (writer, key)}
+        if original in digests or not digests:
+            return original
+        return min(digests)

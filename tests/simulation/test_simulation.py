@@ -25,6 +25,7 @@ from tests.simulation.world import World
 SCHEDULES = 80  # about three seconds
 MASKED_SEED = 9  # a schedule with DP and secure aggregation, which draws the most randomness
 ROLLBACK_SEED = 763657328741  # a site is rolled back, and then asked for shares in a round without its upload
+REPLACED_SEED = 68321852216  # an upload is lost, and the parent rejects another file under its key
 QUORUM_MUTANT = "the quorum is one too low"
 
 
@@ -47,6 +48,17 @@ def test_site_without_an_upload_notices_its_rollback(monkeypatch: pytest.MonkeyP
     assert run(ROLLBACK_SEED).law is None
     monkeypatch.setattr("fedbucket.client.masking.unmasking._list_earlier_uploads", lambda *_: [])
     assert run(ROLLBACK_SEED).law is not None, "the draws have changed, so this seed no longer shows the fault"
+
+
+@pytest.mark.lengthy
+def test_verify_accepts_a_rejected_file_but_not_the_upload_that_it_replaced(monkeypatch: pytest.MonkeyPatch):
+    assert run(REPLACED_SEED).law is None
+
+    def find_original(actors, key, _):
+        return actors._world.parent.first[key].sha256
+
+    monkeypatch.setattr("tests.simulation.others.ExternalActors._find_rejected_digest", find_original)
+    assert run(REPLACED_SEED).law == "verify accepts a genuine history"
 
 
 @pytest.mark.lengthy
