@@ -29,7 +29,7 @@ class ComparisonRecord(Document):
 
     Attributes:
         scores: the model's accuracy after the best renumbering, or its AUC for each reversed outcome.
-        suspects: the classes or outcomes that look wrong. The next comparison must confirm them.
+        suspects: the classes or outcomes that look wrong. A later comparison must confirm them.
         findings: the sentences of the new warnings.
     """
 

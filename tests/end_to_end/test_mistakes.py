@@ -35,10 +35,10 @@ def shift(inputs, labels):
 def test_a_script_that_restarts_is_warned_once_and_only_at_its_site(tmp_path, caplog):
     torch.manual_seed(0)
     model = nn.Linear(3, 3)
-    fedbucket.new_from_model(tmp_path / "loop", model, EXAMPLES, epsilon=None, local_epochs=2, rounds=10)
+    fedbucket.new_from_model(tmp_path / "loop", model, EXAMPLES, epsilon=None, local_epochs=2, rounds=6)
     federation = Federation(tmp_path)
     sites = draw_sites(shift)
-    for _ in range(10):
+    for _ in range(6):
         federation.answer_round(lambda site, round_: round_.train(model, sites[site]))
     (message,) = [message for message in caplog.messages if "renumbering" in message]
     assert "west" in message

@@ -25,7 +25,7 @@ from fedbucket.learners.neural.preparation.isolation import leave_no_trace
 from fedbucket.learners.neural.preparation.label_rules import Verdict, judge_labels
 from fedbucket.learners.neural.preparation.predictions import PredictionReader, Predictions, join_predictions
 from fedbucket.learners.neural.preparation.sampling import is_narrow_table, map_sample, thin_positions
-from fedbucket.learners.neural.preparation.schedule import can_have_learned, find_next_round, is_early
+from fedbucket.learners.neural.preparation.schedule import can_have_learned, count_confirming, find_next_round, is_early
 from fedbucket.learners.neural.standardize import find_standardize
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into
@@ -161,14 +161,15 @@ def _conclude(
     predictions: Predictions | None,
     earlier: Sequence[ComparisonRecord],
 ) -> ComparisonRecord:
-    """Return a round's record, with those findings that are new. One on labels must hold twice in a row."""
+    """Return a round's record, with those findings that are new. One on labels needs a recent confirmation."""
     first = earlier[0] if earlier else ComparisonRecord(round=assignment.round)
     rounds_trained = assignment.round - first.round
     verdict = Verdict({}, {})
     if predictions is not None:
         verdict = judge_labels(predictions, first.scores, is_early=is_early(rounds_trained, assignment.settings))
     suspects = set(verdict.suspects) if can_have_learned(rounds_trained, assignment.settings) else set()
-    if suspects and suspects.intersection(earlier[-1].suspects):
+    recent = earlier[-count_confirming(assignment.settings) :]
+    if any(suspects.intersection(record.suspects) for record in recent):
         findings = findings | {"labels": verdict.describe()}
     reported = {topic for record in earlier for topic in record.findings}
     return ComparisonRecord(

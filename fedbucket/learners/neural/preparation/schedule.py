@@ -16,15 +16,18 @@ class _Timing(NamedTuple):
         shares: a short study's later comparisons, as shares of the rounds that follow the first.
         min_rounds: the fewest rounds between two comparisons. A single step can overshoot, and take a few to undo.
         early_rounds: the rounds in which a model may learn little but the event rate.
+        confirming: how many of the preceding comparisons can confirm a finding. In FedAvg, a site with contradictory
+            labels has the largest gradients, and pulls the model towards its coding in every second round.
     """
 
     shares: tuple[float, ...]
     min_rounds: int
     early_rounds: int
+    confirming: int
 
 
-_IN_BATCHES = _Timing(shares=(0.1, 0.2, 0.45, 0.9), min_rounds=1, early_rounds=6)
-_IN_SINGLE_STEPS = _Timing(shares=(0.2, 0.4, 0.65, 0.9), min_rounds=4, early_rounds=40)
+_IN_BATCHES = _Timing(shares=(0.1, 0.2, 0.45, 0.9), min_rounds=1, early_rounds=6, confirming=2)
+_IN_SINGLE_STEPS = _Timing(shares=(0.2, 0.4, 0.65, 0.9), min_rounds=4, early_rounds=40, confirming=1)
 _LONG_STUDY_SHARES = (0.09, 0.14, 0.2, 0.3, 0.45, 0.65, 0.9)
 _LONG_STUDY_ROUNDS = 50
 _MIN_SIGNAL_TO_NOISE = 50
@@ -39,12 +42,25 @@ def find_next_round(compared: Sequence[int], settings: FederationSettings) -> fl
     if not compared:
         return 0
     timing = _choose_timing(settings)
-    first = compared[0]
-    remaining = count_training_rounds(settings) - 1 - first
-    shares = _LONG_STUDY_SHARES if remaining >= _LONG_STUDY_ROUNDS else timing.shares
-    planned = [first + round(share * remaining) for share in shares]
+    planned = _plan_rounds(compared[0], timing, settings)
     following = min((number for number in planned if number > compared[-1]), default=math.inf)
     return max(following, compared[-1] + timing.min_rounds)
+
+
+def _plan_rounds(first: int, timing: _Timing, settings: FederationSettings) -> list[int]:
+    """Return the rounds of all comparisons. One whose round is taken is postponed, so a short study loses none."""
+    remaining = count_training_rounds(settings) - 1 - first
+    shares = _LONG_STUDY_SHARES if remaining >= _LONG_STUDY_ROUNDS else timing.shares
+    planned = [first]
+    for share in shares:
+        earliest = planned[-1] + timing.min_rounds
+        planned.append(max(first + round(share * remaining), earliest))
+    return planned
+
+
+def count_confirming(settings: FederationSettings) -> int:
+    """Return how many of the preceding comparisons can confirm a finding on labels."""
+    return _choose_timing(settings).confirming
 
 
 def is_early(rounds_trained: int, settings: FederationSettings) -> bool:

@@ -35,13 +35,13 @@ AGREEMENT = {"federation": "trial", "task": "task.py", "mechanisms": ["none"]}
 CLIENT = validate(ClientSettings, {"id": "north", "data": "rows", "agreement": [AGREEMENT]}, "test")
 
 
-def assign(round_, width, rounds=20, factor=4):
+def assign(round_, width, rounds=20, factor=4, batch_size=20):
     """Return a round whose global model multiplies its inputs by `factor`."""
     content = {
         "name": "trial",
         "rounds": rounds,
         "round": {"quorum": 1, "deadline": "1h"},
-        "train": {"learning_rate": 0.1, "batch_size": 20},
+        "train": {"learning_rate": 0.1, "batch_size": batch_size},
         "privacy": {"mechanism": "none"},
         "client": [{"id": "north", "examples": 60}],
     }
@@ -97,8 +97,22 @@ def test_an_output_that_the_loss_reads_the_other_way_is_spared():
 
 
 def test_a_finding_that_does_not_last_is_dropped():
-    rounds = [assign(0, 3), assign(2, 3), assign(4, 3, factor=0), assign(9, 3)]
+    rounds = [assign(0, 3), assign(2, 3), assign(4, 3, factor=0), assign(9, 3, factor=0), assign(17, 3)]
     assert list_warned_rounds(compare(SHIFTED, rounds)) == []
+
+
+@pytest.mark.parametrize(("batch_size", "compared", "warned"), [(20, [0, 2, 4, 9], [9]), (None, [0, 4, 8, 12], [])])
+def test_only_training_in_batches_confirms_a_finding_after_a_gap(batch_size, compared, warned):
+    factors = [4, 4, 0, 4]
+    rounds = [assign(number, 3, 20, factor, batch_size) for number, factor in zip(compared, factors, strict=True)]
+    state = compare(SHIFTED, rounds)
+    assert [bool(record.suspects) for record in read_comparisons(state, "trial")] == [False, True, False, True]
+    assert list_warned_rounds(state) == warned
+
+
+def test_a_short_study_postpones_a_comparison_whose_round_is_taken():
+    state = compare(SHIFTED, [assign(number, 3, rounds=6) for number in range(6)])
+    assert [record.round for record in read_comparisons(state, "trial")] == [0, 1, 2, 3, 4]
 
 
 @pytest.mark.parametrize(("rounds", "answered", "warned"), [(3, [0, 1, 2], 2), (20, [1, 7, 8, 15], 15)])
