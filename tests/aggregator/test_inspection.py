@@ -7,19 +7,22 @@ If both 1 and 4 apply, it is 4. A *void* round closes without a quorum, and leav
 An upload of None is a withdrawal.
 """
 
+import math
 from dataclasses import replace
 
 import pytest
 
 from fedbucket.aggregator.diagnostics.inspection import status, verify
+from fedbucket.aggregator.diagnostics.study_view import study_status
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.records import Pruned, RemovedUpdate, StoredUpdate
-from tests.support.federations.arithmetic import FIRST, trained_weights, update_file
+from tests.support.federations.arithmetic import FIRST, Learner, trained_weights, update_file
 from tests.support.federations.federation import Federation, copy_bucket
 from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
+from tests.support.studies.consortium import Consortium
 
 
 def answers(federation: Federation) -> dict[str, str]:
@@ -62,6 +65,21 @@ def test_outcome_names_a_client_that_was_never_averaged():
     assert outcome.learned is True
     assert outcome.exit_status == 4
     assert outcome.warning.startswith("1 of 3 sites took no part in the model. birch: absent")
+
+
+def test_a_members_copies_show_that_it_was_never_averaged():
+    def diverge(assignment):
+        update = Learner("birch")(assignment)
+        return replace(update, difference={name: change + math.inf for name, change in update.difference.items()})
+
+    consortium = Consortium()
+    consortium.learners["birch"] = diverge
+    settings = consortium.start(quorum=2, rounds=1, privacy={"mechanism": "none"})
+    consortium.approve(settings)
+    consortium.settle()
+    outcomes = {name: study_status(state, settings).outcome for name, state in consortium.states.items()}
+    assert outcomes["birch"].never_averaged == {"birch": "rejected: non-finite"}
+    assert outcomes["alder"].never_averaged == {}
 
 
 def silence_clients(federation: Federation, rounds: tuple[int, ...]) -> None:

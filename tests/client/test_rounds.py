@@ -344,6 +344,11 @@ def test_sweep_also_logs_the_previous_outcome(caplog: pytest.LogCaptureFixture):
     assert uploaded(federation, 1)
 
 
+def test_a_sweep_before_the_start_reports_no_upload():
+    client = Federation().client("birch")
+    assert client_rounds.sweep_federation(client, client.settings.agreement[0]) is None
+
+
 # The timer.
 
 

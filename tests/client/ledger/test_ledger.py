@@ -331,6 +331,16 @@ def test_each_data_set_has_its_own_ledger():
             Ledger(state, dataset).charge(budget, spending(1))
 
 
+def test_pruning_an_unknown_charge_writes_nothing():
+    state = Bucket(Clock())
+    ledger = open_ledger(state)
+    ledger.charge(LARGE_BUDGET, spending(0))
+    before = contents(state)
+    with pytest.raises(LedgerError, match="is not a charge"):
+        ledger.note_pruned(["f" * 64])
+    assert contents(state) == before
+
+
 # Tampering. Three rounds were charged and released. The client crashed before it recorded the last release's digest,
 # and is about to answer a fourth round.
 

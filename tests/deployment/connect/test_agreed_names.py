@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import Subset, TensorDataset
+from torch.utils.data import Subset, TensorDataset, default_collate
 
 import fedbucket
 from fedbucket.deployment.connect.pytorch import apply_names
@@ -168,6 +168,16 @@ def test_the_outputs_width_alone_selects_no_target_by_name(inputs, targets):
 def test_a_copy_is_selected_by_name_for_a_mean_and_a_variance(targets):
     inputs, target = read_first_example((targets, targets.copy()), COLUMNS, outputs=6)
     assert target == inputs
+
+
+def test_the_outputs_width_is_measured_through_the_scripts_collate():
+    def collate(examples):
+        inputs, targets = default_collate(examples)
+        return torch.cat([inputs, inputs.square()], dim=1), targets
+
+    data = FRAME, FRAME[["age"]].assign(died=5)
+    selected, _ = apply_names(data, COLUMNS, (), "test", is_strict=False, model=nn.Linear(6, 2), collate=collate)
+    assert to_dataset(selected, "test")[0][1].tolist() == [-2, 5]  # two outputs, so these are no autoencoder's targets
 
 
 @pytest.mark.parametrize(("is_strict", "expected"), [(False, [0, 0.012, 1]), (True, [0.012, 1, 5])])

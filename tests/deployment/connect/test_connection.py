@@ -7,6 +7,7 @@ number of examples, and INITIAL is the first model, with the tensors "w" and "sc
 import math
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -24,8 +25,10 @@ from fedbucket.protocol.errors import (
     InvalidTensorFile,
     RunStopped,
     SettingsError,
+    StoreUnavailable,
     TaskError,
 )
+from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import EXAMPLES, INITIAL, Federation, poll, run_successfully, shift_weights
 
@@ -226,3 +229,12 @@ def test_a_script_that_leaves_its_loop_still_helps_to_unmask(tmp_path):
         script.result()  # raise the thread's exception, if any
     federation.sweep()
     assert federation.model(1)["scale"] == INITIAL["scale"] + 2
+
+
+def test_an_outage_is_logged_and_the_next_poll_finds_the_round(tmp_path, monkeypatch, caplog):
+    connection = Federation(tmp_path).connect()
+    with monkeypatch.context() as patch:
+        patch.setattr(FileStore, "list", Mock(side_effect=StoreUnavailable("the network is down")))
+        assert poll(connection) is None
+    assert "the network is down" in caplog.text
+    assert poll(connection) is not None

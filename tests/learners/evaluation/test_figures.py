@@ -145,3 +145,18 @@ def test_row_bound_holds_for_any_state_and_prediction(classes, generator):
 
 def test_constant_target_has_no_r2():
     assert measure(np.zeros((3, 1)), np.full(3, 0.1)) == pytest.approx({"mae": 0.1})
+
+
+@pytest.mark.parametrize(
+    ("predictions", "targets", "expected"),
+    [
+        # The risks 0.2 and 0.9 meet the event rates 0.5 and 0.75.
+        ([[0.8, 0.2], [0.1, 0.9]], [0, 0, 1, 1, 0, 1, 1, 1], (0.3 + 0.15) / 2),
+        # The classes of probability 0.5 and 0.8 are right in 0.75 and 0.25 of their rows.
+        ([[0.5, 0.3, 0.2], [0.1, 0.1, 0.8]], [0, 0, 0, 1, 2, 0, 1, 1], (0.25 + 0.55) / 2),
+    ],
+    ids=["two classes", "three classes"],
+)
+def test_calibration_error_is_the_mean_absolute_gap(predictions, targets, expected):
+    probabilities = np.repeat(predictions, 4, axis=0)
+    assert measure(probabilities, np.array(targets))["calibration_error"] == pytest.approx(expected)

@@ -227,6 +227,16 @@ def test_divergence_suggests_a_smaller_learning_rate(tmp_path: Path, caplog: pyt
     assert any("a smaller train.learning_rate" in message for message in caplog.messages)
 
 
+def test_divergence_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+    write_data(tmp_path / "own.npz")
+    settings = minibatch_settings(learning_rate=1e38, local_epochs=2, proximal_mu=10.0)
+    first = initial_model(task(tmp_path), settings)
+    training = make_local_training(tmp_path, settings)
+    for _ in range(2):
+        training(make_assignment(settings, first))
+    assert caplog.text.count("weights that are not finite") == 1
+
+
 def test_row_count_mismatch_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     write_data(tmp_path / "own.npz", examples=12)
     settings = federation_settings()

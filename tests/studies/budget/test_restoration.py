@@ -152,6 +152,18 @@ def test_an_interrupted_restoration_is_completed_by_a_second_one(entry):
     assert spent(consortium) == pytest.approx(true_epsilon)
 
 
+def test_an_interrupted_restoration_is_completed_without_any_upload():
+    consortium, settings, true_epsilon = lose_a_study()
+    for round_ in range(3):
+        consortium.bucket.remove(str(keys.Answer(settings.name, "alder", round_)))
+    plan = Crash(f"create {keys.LedgerEntry('data', 2)}")  # the second of three charges
+    consortium.watch = lambda store: CrashingStore(store, plan)
+    with pytest.raises(Unavailable):
+        restore_all(consortium)
+    restore_all(consortium)
+    assert spent(consortium) == pytest.approx(true_epsilon)
+
+
 @pytest.mark.lengthy
 @pytest.mark.parametrize("privacy", [PRIVATE, {"mechanism": "none"}], ids=["private", "exact"])
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["kept", "then deleted by the coordinator"])

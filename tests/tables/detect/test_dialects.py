@@ -205,6 +205,12 @@ def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
     assert accepted_lines > 30
 
 
+@pytest.mark.parametrize("separator", [",", " "])
+def test_empty_cells_beside_a_quoted_one_keep_their_places(separator):
+    line = separator.join(["1", "", '"a b"', "", "2"])
+    assert delimited.split_row(line, separator) == ["1", "", "a b", "", "2"]
+
+
 def test_parquet_shards_with_hive_partitions_give_the_same_rows(tmp_path):
     rows = draw_rows(1)
     columns = zip(*rows, strict=True)

@@ -22,6 +22,7 @@ from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import parse_block, read_split
 from fedbucket.tables.rows.encoding import read_rows
 from fedbucket.tables.rows.inclusion import with_criteria
+from tests.support.data.blocks import client_with
 from tests.support.data.tables import PRIVACY, schema, table_of, table_settings
 
 INPUTS = {
@@ -223,3 +224,13 @@ def test_private_pytorch_model_takes_no_criteria():
     with pytest.raises(SettingsError, match="its silence would reveal"):
         table_settings(table=table, train=train)
     assert table_settings(table=table, train=train, privacy={"mechanism": "none"}).table.include
+
+
+def test_a_table_is_parsed_again_only_if_it_has_changed(tmp_path):
+    settings = table_settings(table=schema(INPUTS))
+    path = write(tmp_path, ROWS)
+    table_sums = TableSums(client_with(path), tmp_path, None)
+    facts = table_sums.read(settings)
+    assert table_sums.read(settings) is facts
+    write(tmp_path, ROWS[:2]).replace(path)
+    assert table_sums.read(settings) is not facts

@@ -3,8 +3,10 @@
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import TensorDataset
 
 from fedbucket.learners.neural.checks.round_time import RoundTimer
+from fedbucket.protocol.errors import TaskError
 from tests.support.neural.tasks import make_task, study
 from tests.support.settings import client_settings
 
@@ -68,3 +70,18 @@ def test_slow_or_unresumable_full_batch_gets_a_note(rows, rounds, note):
         assert note in notes[0]
     else:
         assert len(notes) == 0
+
+
+def test_an_error_in_the_trial_is_blamed_on_the_task():
+    """After a TaskError a site continues without an estimate, whereas any other error would stop its check."""
+
+    class TooLarge(torch.nn.Linear):
+        def forward(self, inputs):
+            raise MemoryError
+
+    rows = TensorDataset(torch.zeros(4, 2), torch.zeros(4).long())
+    settings = study("example", len(rows))
+    task = make_task(model=lambda: TooLarge(2, 2), data=lambda *_: rows)
+    timer = RoundTimer(task, settings, client_settings("alder", settings), clock=lambda: 0.0)
+    with pytest.raises(TaskError, match="training raised MemoryError"):
+        timer.estimate(lambda: rows)

@@ -40,6 +40,7 @@ UNLIKE = {
     "sorted by class": TensorDataset(5 * LEVELS[CLASSES] + NOISE, CLASSES),
     "sorted by a column": TensorDataset(NOISE[NOISE[:, 0].argsort()], TARGETS),
     "a sorted single input": TensorDataset(torch.linspace(0, 1, 300)[:, None], TARGETS),
+    "dicts with alike labels": [{"x": row[:3], "labels": alike} for row, alike in zip(NOISE, INPUTS, strict=True)],
     "few distinct rows": TensorDataset((NOISE[:, :3] > 1).float(), CLASSES),
     "one example per patient": list(zip(INPUTS.split(10), TARGETS.split(10), strict=True)),
     "gaps": TensorDataset(torch.full((99, 4), torch.nan), torch.zeros(99)),

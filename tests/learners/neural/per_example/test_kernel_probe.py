@@ -6,6 +6,7 @@ removed. The privacy guarantee needs it to be at most 1 here. `slots` holds the 
 
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -107,6 +108,16 @@ def test_on_a_faulty_build_the_bound_holds_only_with_the_probe(module, movement,
     assert caplog.text.count("one at a time") == 1
     monkeypatch.setattr(module, "needs_single_rows", lambda *_: False)
     assert movement() > 1.9  # the large row also flips the predictions of its two neighbours
+
+
+def test_a_count_probes_the_kernels_of_its_own_device(monkeypatch):
+    probe = Mock(side_effect=KeyboardInterrupt)  # tensors on "meta" have no values, so the count cannot continue
+    monkeypatch.setattr(correct_count, "needs_single_rows", probe)
+    task = Task(Path("task.py"), SimpleNamespace())
+    dataset = TensorDataset(torch.ones(ROWS, 1), torch.zeros(ROWS, dtype=torch.long))
+    with pytest.raises(KeyboardInterrupt):
+        correct_count.count_correct(task, nn.Linear(1, 2, device="meta"), dataset, "meta", ordered_slots(ROWS))
+    assert probe.call_args.args[-1] == torch.device("meta")
 
 
 @pytest.mark.usefixtures("faulty_build")

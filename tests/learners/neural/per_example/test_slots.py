@@ -16,6 +16,7 @@ from scipy.stats import binom, chisquare
 
 from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import system_uniforms
+from fedbucket.learners.neural.per_example.failing_slots import run_without_failures
 from fedbucket.learners.neural.per_example.slots import (
     PADDING_SLOT,
     count_slots,
@@ -77,3 +78,17 @@ def test_the_last_micro_batch_is_a_multiple_of_16_too():
 
 def test_a_micro_batch_below_16_has_a_single_slot():
     assert micro_batch_sizes(176, limit=1) == [1] * 176
+
+
+@pytest.mark.parametrize("failing_rows", [*itertools.combinations(range(5), 1), (0, 4), (1, 2, 3), range(5)], ids=str)
+def test_failing_rows_become_padding_wherever_they_are(failing_rows):
+    def run_pass(selected):
+        if np.isin(selected, failing_rows).any():
+            raise IndexError("a label beyond the classes")
+        return selected.tolist()
+
+    slots = np.array([3, 0, PADDING_SLOT, 4, 1, PADDING_SLOT, 2])
+    expected = [PADDING_SLOT if row in failing_rows else row for row in slots]
+    result, remaining = run_without_failures(run_pass, slots, torch.device("cpu"))
+    assert result == expected
+    assert remaining.tolist() == expected

@@ -1,7 +1,9 @@
 """Under privacy per example, a generator that the task holds is secret, even if the task has seeded it publicly."""
 
 import random
+import sysconfig
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -75,6 +77,16 @@ def test_a_generator_is_found(holder):
 
 def test_a_global_is_found_inside_a_comprehension():
     assert GLOBAL in find_generators(lambda examples: [GLOBAL.normal() for _ in examples])
+
+
+def test_the_globals_of_an_installed_library_are_left_alone():
+    def draw():
+        return GLOBAL.normal()
+
+    assert find_generators(draw) == [GLOBAL]
+    library_file = Path(sysconfig.get_path("purelib"), "library.py")
+    draw.__code__ = draw.__code__.replace(co_filename=str(library_file))
+    assert find_generators(draw) == []
 
 
 @pytest.mark.parametrize(

@@ -150,11 +150,17 @@ class NormAndActivation(nn.BatchNorm2d):
         return super().forward(x).relu()
 
 
+class InstanceNormAndActivation(nn.InstanceNorm2d):
+    def forward(self, x):
+        return super().forward(x).relu()
+
+
 @pytest.mark.parametrize(
     ("layer", "expected"),
     [
         (NormAndActivation(8), lambda x: functional.group_norm(x, num_groups=2).relu()),  # four channels per group
         (nn.InstanceNorm2d(8, track_running_stats=True), functional.instance_norm),
+        (InstanceNormAndActivation(8, track_running_stats=True), lambda x: functional.instance_norm(x).relu()),
     ],
 )
 def test_converted_layer_keeps_its_other_behaviour(layer, expected):
