@@ -1,5 +1,7 @@
 """The terminal's short table of a regression keeps the rows that matter."""
 
+from dataclasses import replace
+
 import pytest
 
 from fedbucket.learners.prediction.coefficients import Coefficient, Estimates
@@ -24,7 +26,7 @@ EFFECTS = {
 }
 
 
-def abridge(max_lines, main_input=None):
+def abridge(max_lines, main_input=None, prefix=""):
     section = {"family": "binomial", "version": 2, "site_effects": ["a", "b", "c"], "inputs": list(INPUTS)}
     table = table_of(INPUTS, model="glm", glm=section | {"main_input": main_input})
     coefficients = []
@@ -36,7 +38,9 @@ def abridge(max_lines, main_input=None):
         )
     estimates = Estimates.model_construct(ratio="odds ratio", coefficients=coefficients, spreads={})
     terms = TermTable(Design(table), estimates, Names(table_settings()))
-    _heading, *rows, omitted = abridge_table(terms.tabulate("Odds ratios", (), main_input), max_lines)
+    shown = terms.tabulate("Odds ratios", (), main_input)
+    long_rows = [replace(row, full_label=prefix + (row.full_label or row.label)) for row in shown.rows]
+    _heading, *rows, omitted = abridge_table(replace(shown, rows=long_rows), max_lines)
     return [row.strip().split("  ")[0] for row in rows], omitted.strip()
 
 
@@ -56,3 +60,8 @@ def test_site_effects_are_omitted_first():
     rows, omitted = abridge(max_lines=9)
     assert len(rows) == 7
     assert omitted == "and 2 more site effects in the report"
+
+
+def test_a_long_label_keeps_its_unit_or_comparison():
+    rows, _ = abridge(max_lines=5, prefix="How many, if any? " * 8)
+    assert [row.partition("…")[2] for row in rows] == [", r vs p", ", s vs p", ", per unit"]
