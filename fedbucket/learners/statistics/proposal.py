@@ -11,6 +11,7 @@ from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, change_model, choose_range_method
 from fedbucket.learners.statistics.missing_levels import add_missing_levels
+from fedbucket.learners.statistics.short_scales import bound_short_scales
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.tables.models import COUNTS_EPSILON, NEWEST_METHOD, STATISTICS_EPSILON
@@ -104,6 +105,8 @@ class StatisticsRequest(ModelRequest):
         model = "counts" if self.only_counts else "statistics"
         content = change_model(schema.model_dump(mode="json"), model)
         content |= {"method": NEWEST_METHOD, "per_site": self.per_site}
+        if scope.is_private and not self.only_counts:
+            content["columns"] = bound_short_scales(content["columns"])
         if self.by is not None:
             content["baseline"] = {"by": match_name(self.by, schema.columns)}
         return build_table(content, fields=_REQUEST_FIELD_BY_SETTING)

@@ -36,4 +36,7 @@ def choose_whole_number(value: float, bin_start: float, bin_end: float) -> float
     last = math.ceil(bin_end) - 1
     if first > last:
         return float(round(value))
-    return float(min(max(math.floor(value), first), last))
+    # Each whole number gets an equal share of the bin. The last bin of the range 0 to 10 has both 9 and 10.
+    share = (value - bin_start) / (bin_end - bin_start)
+    offset = math.floor(share * (last - first + 1))
+    return float(min(first + max(offset, 0), last))

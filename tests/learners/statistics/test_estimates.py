@@ -1,8 +1,10 @@
 """Histograms and private ranges from a study's counts."""
 
 import numpy as np
+import pytest
 
 from fedbucket.learners.statistics.estimates import apply_private_ranges, plan_statistics_study, read_histograms
+from fedbucket.learners.statistics.whole_numbers import choose_whole_number
 from fedbucket.learners.superseded.fixed_histograms import bins, total
 from fedbucket.protocol.settings import Table, validate
 from tests.support.data.tables import table_settings
@@ -33,3 +35,8 @@ def test_bins_that_differ_in_the_sixteenth_digit_keep_their_counts():
     y_bins = bins(study.table)["y"]
     x_counts = counts[: y_bins.start]
     assert sum(histogram.counts.values()) == x_counts.sum()
+
+
+@pytest.mark.parametrize(("value", "expected"), [(9.2, 9), (9.8, 10)])
+def test_a_quantile_can_be_the_top_of_a_scale(value, expected):
+    assert choose_whole_number(value, 9.0, np.nextafter(10.0, 11.0)) == expected
