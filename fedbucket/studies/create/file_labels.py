@@ -41,15 +41,15 @@ class _SortedLabels(NamedTuple):
     lost: dict[str, str]
 
 
-def settle_labels(proposal: SchemaProposal, sites: Sites, emptied: LabelsByColumn, is_private: bool) -> SchemaProposal:
+def settle_labels(proposal: SchemaProposal, sites: Sites, uncoded: LabelsByColumn, is_private: bool) -> SchemaProposal:
     """Return the proposal with the labels that its numbers need; raises TaskError if an amount would be lost.
 
     Args:
-        emptied: the labelled codes that became empty cells when one table was divided into the sites.
+        uncoded: the labelled codes that got no number when one table was divided into the sites.
     """
     table = proposal.table
     columns = dict(table.columns)
-    lost = {name: labels for name, labels in emptied.items() if name in columns}
+    lost = {name: _select_lost(uncoded[name], sites, name, columns[name]) for name in uncoded if name in columns}
     refuse_lost_amounts("the table", lost, _IN_FILE)
     counted = {}
     for name, column in table.columns.items():
@@ -70,6 +70,14 @@ def settle_labels(proposal: SchemaProposal, sites: Sites, emptied: LabelsByColum
     remedy = "If one is no answer, move its label from `level_labels` to `missing_codes` in federation.toml."
     notices = (*proposal.notices, *name_lost_codes(lost, _ANSWER_REMEDY), *name_counted_codes(counted, remedy))
     return replace(proposal, table=_change_columns(table, columns), notices=notices)
+
+
+def _select_lost(
+    labels: Mapping[str, str], sites: Sites, name: str, column: Numeric | Category | Date
+) -> dict[str, str]:
+    """Return the labels of a divided table that count as missing. A category keeps those that are still written."""
+    written = set().union(*sites.values(name)) if isinstance(column, Category) else set()
+    return {code: label for code, label in labels.items() if label not in written}
 
 
 def settle_outcome(proposal: SchemaProposal, sites: Sites) -> SchemaProposal:

@@ -30,13 +30,19 @@ def holds_labelled_numbers(survey: Survey, name: str) -> bool:
     return bool(numbers) and name in survey.label_codes and not others
 
 
-def list_emptied_labels(survey: Survey) -> dict[str, dict[str, str]]:
-    """Return, by column of numbers, the codes and labels of the cells that become empty when the table is divided."""
-    emptied = {}
+def list_labels_without_number(survey: Survey) -> dict[str, dict[str, str]]:
+    """Return, by partly labelled column, the codes and labels that get no number when the table is divided.
+
+    The sites' files have no codes. Such a cell becomes empty there, or keeps its label as a text.
+    """
+    labels = {}
     for name, codes in survey.label_codes.items():
-        if survey.is_partly_labelled(name) and holds_labelled_numbers(survey, name):
-            emptied[name] = {codes[label]: label for label, code in read_number_labels(codes).items() if not code}
-    return emptied
+        if not survey.is_partly_labelled(name):
+            continue
+        numbers = read_number_labels(codes)
+        texts = [label for label in codes if math.isnan(parse_number(label))]
+        labels[name] = {codes[label]: label for label in texts if not numbers.get(label)}
+    return labels
 
 
 def without_non_answers(classes: Sequence[str], labels: Collection[str]) -> list[str]:

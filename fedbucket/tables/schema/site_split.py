@@ -298,23 +298,30 @@ def _build_typed_array(parts: Sequence[RawColumn]) -> Any:
         # written, because a text encoder needs them.
         for index, written in zip(indices.tolist(), part.texts(), strict=True):
             texts.append(written if len(written) > MAX_CELL else distinct[index])
-    amounts = _find_amounts(parts, texts)
+    label_codes = _collect_label_codes(parts)
+    amounts = _find_amounts(label_codes, texts)
     if amounts:
         return pa.array([amounts.get(text, text) for text in texts], pa.string())
     if not (parts[0].is_category or _is_mostly_labelled(texts, parts[0].labels) or _is_scale(texts, parts[0])):
-        return pa.array(texts, pa.string())
+        numbers = read_number_labels(label_codes)
+        return pa.array([numbers.get(text) or text for text in texts], pa.string())
     levels = list(dict.fromkeys([*parts[0].level_order, *sorted(set(texts))]))
     index_by_level = {level: index for index, level in enumerate(levels)}
     return pa.DictionaryArray.from_arrays([index_by_level[text] for text in texts], levels, ordered=True)
 
 
-def _find_amounts(parts: Sequence[RawColumn], texts: Sequence[str]) -> dict[str, str]:
-    """Return the `read_number_labels` of a column of numbers. A site's file keeps no codes."""
+def _collect_label_codes(parts: Sequence[RawColumn]) -> dict[str, str]:
+    """Return the code of each value label that occurs."""
     label_codes: dict[str, str] = {}
     for part in parts:
         codes = part.list_label_codes()
         if codes:
             label_codes |= {label: code for label, code in zip(part.distinct()[0], codes, strict=True) if code}
+    return label_codes
+
+
+def _find_amounts(label_codes: Mapping[str, str], texts: Sequence[str]) -> dict[str, str]:
+    """Return the `read_number_labels` of a column of numbers. A site's file keeps no codes."""
     readings = read_number_labels(label_codes)
     has_points = any(math.isnan(parse_number(label)) for label in label_codes.keys() - readings)
     if has_points or label_codes.keys() >= set(texts) - {""}:  # a scale, or a category
