@@ -113,7 +113,7 @@ def _split_list(text: str) -> list[str]:
         text = text[1:-1]
     separator = next((mark for mark in "\n|;" if mark in text), None)
     if separator:
-        items = [item.strip(" \t\r,;") for item in text.split(separator)]
+        items = _split_at(text, separator)
     elif _EQUALS_LABEL.fullmatch(text):  # a label may have commas of its own
         items = re.split(rf"(?:, ?| / | )(?={_CODE} ?=)", text)
     elif "," in text:
@@ -127,6 +127,22 @@ def _split_list(text: str) -> list[str]:
         items = text.split("/")
     tidy_items = [_unquote(tidy_text(item)) for item in items]
     return [item for item in tidy_items if item]
+
+
+def _split_at(text: str, separator: str) -> list[str]:
+    """Return a list's items without stray punctuation.
+
+    A label keeps its own final comma, as in "1 = Very closely,", because a data file's label has it too. If every line
+    ends with such a mark, it belongs to the list.
+    """
+    items = [item.strip() for item in text.split(separator) if item.strip()]
+    are_marks_separators = separator == "\n" and all(item.endswith((",", ";")) for item in items[:-1])
+    stripped = []
+    for item in items:
+        has_label = _EQUALS_LABEL.fullmatch(item) or _NUMBERED_LABEL.fullmatch(item)
+        keeps_mark = has_label and not are_marks_separators
+        stripped.append(item if keeps_mark else item.strip(" \t,;"))
+    return stripped
 
 
 def _unquote(text: str) -> str:
