@@ -7,9 +7,17 @@ import pandas as pd
 import pyreadstat
 import pytest
 
-from fedbucket.protocol.settings import read_client, read_federation
-from fedbucket.tables.checks.fitness import assess
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.learners.statistics.estimates import plan_statistics_study
+from fedbucket.learners.statistics.proposal import StatisticsRequest
+from fedbucket.local.statistics import count, describe
+from fedbucket.protocol.settings import Table, read_client, read_federation, validate
+from fedbucket.reports.runs.folder import read_folder
+from fedbucket.tables.checks.fitness import assess, list_doubted_columns, require_trainable_table
+from fedbucket.tables.dictionaries.comparison import compare_with_study
+from fedbucket.tables.dictionaries.reading import read_dictionary
 from fedbucket.tables.dictionaries.scales import list_non_scores
+from fedbucket.tables.dictionaries.typed_values import parse_levels
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.parsing import read_blocks
 from tests.support.studies.parties import Parties
@@ -51,6 +59,12 @@ class Drafts:
         source = Source.of(self.folder / "a.sav", read_client(self.folder / "study/clients/a.toml").file)
         (block,) = read_blocks(source, table, ["x"])
         return block["x"].values, assess(source, table).doubts
+
+
+def make_schema(columns):
+    return validate(
+        Table, {"version": 2, "task": "regression", "target": "y", "model": "additive", "columns": columns}, ""
+    )
 
 
 @pytest.fixture
@@ -158,6 +172,21 @@ class TestFiles:
         error = drafts.from_files([*range(1, 31), 88], {88: "None"}, f"--target y {option}", status=1, files=files)
         assert "'x' has 88 = 'None'" in error
 
+    @pytest.mark.parametrize("option", ["--sites 3", "--site-column y"])
+    def test_a_divided_table_names_a_rare_lost_label_and_keeps_an_amount(self, drafts, option):
+        cells = [0, 50, 99, *range(1, 50), *range(1, 50)]
+        labels = {0: "Under a year", 50: "50 or more years", 99: "Refused"}
+        output = drafts.from_files(cells, labels, f"--target z --no-privacy {option}", files="a")
+        assert "0 = 'Under a year'" in output
+        assert "99 = 'Refused'" in output
+        written = pd.concat(map(pd.read_parquet, (drafts.folder / "study/data").glob("*.parquet")))["x"]
+        assert (written == "50").sum() == (np.resize(cells, ROWS) == 50).sum()
+
+    def test_a_divided_category_loses_no_label(self, drafts):
+        output = drafts.from_files([1, 2, 3, 4, 5], {1: "left", 5: "right"}, "--target y --sites 3", files="a")
+        assert drafts.column["levels"] == ["left", "2", "3", "4", "right"]
+        assert "count as missing" not in output
+
     @pytest.mark.parametrize("options", ["--target x --model glm", "--target x", "--time z --event x=Yes"])
     def test_a_refused_outcome_is_missing(self, drafts, options):
         output = drafts.from_files([1, 2, 2, 1, 9], {1: "Yes", 2: "No", 9: "Refused"}, f"{options} --no-privacy")
@@ -194,3 +223,61 @@ def test_the_label_none_is_a_level_among_labelled_numbers(drafts):
     labels = dict(enumerate(["1", "2", "3", "4", "5", "6", "7", "eight or more", "none"]))
     drafts.from_files(list(labels), labels)
     assert set(drafts.column["levels"]) == set(labels.values())
+
+
+@pytest.mark.parametrize(
+    ("text", "labels"),
+    [
+        ("1 = Daily, | 2 = Weekly, | 3 = Never", ["Daily,", "Weekly,", "Never"]),
+        ("1 = Daily,\n2 = Weekly, or\n3 = Never", ["Daily,", "Weekly, or", "Never"]),
+        ("1 = Daily,\r\n2 = Weekly;\n3 = Never,\n", ["Daily", "Weekly", "Never"]),
+    ],
+)
+def test_a_label_keeps_its_final_comma_unless_every_line_has_one(text, labels):
+    assert list(parse_levels(text).values()) == labels
+
+
+@pytest.mark.parametrize(("rows", "warnings"), [(5, 1), (25, 2)])
+def test_rare_labels_that_the_study_lacks_share_one_warning(tmp_path, rows, warnings):
+    cells = [3] * rows + [1, 2] * 100
+    labels = {1: "low", 2: "high", 3: "other"}
+    frame = pd.DataFrame({"x": cells, "w": cells, "y": range(len(cells))})
+    pyreadstat.write_sav(frame, tmp_path / "a.sav", variable_value_labels={"x": labels, "w": labels})
+    category = {"kind": "category", "levels": ["low", "high"]}
+    columns = {"y": {"kind": "numeric"}, "x": category, "w": category}
+    table = make_schema(columns)
+    doubts = assess(tmp_path / "a.sav", table).doubts
+    assert len(doubts) == warnings
+    assert all("3 = 'other'" in doubt for doubt in doubts)
+    assert list_doubted_columns(table, require_trainable_table(tmp_path / "a.sav", table)) == ["x", "w"]
+
+
+@pytest.mark.parametrize(("own_codes", "warnings"), [("", 0), ("; 6 = perfekt", 1)])
+def test_a_members_labelled_scale_fits_a_study_that_scores_it(drafts, own_codes, warnings):
+    drafts.from_codebook(f"x,integer,{SCALE}; 9 = Refused,,", f"--target x {LINEAR}")
+    codebook = drafts.folder / "codebook.csv"
+    codebook.write_text(codebook.read_text().replace(SCALE, SCALE + own_codes))
+    table = read_federation(drafts.folder / "study/federation.toml").table
+    assert len(list(compare_with_study(table, {"north": read_dictionary(codebook)}))) == warnings
+
+
+@pytest.mark.parametrize(
+    ("limits", "is_private", "expected"), [((0, 10), True, (0, 10)), ((0, 1000), True, None), ((0, 10), False, None)]
+)
+def test_private_statistics_take_a_short_scales_limits_as_its_range(limits, is_private, expected):
+    columns = {"y": {"kind": "numeric"}, "x": {"kind": "numeric", "plausible": limits}}
+    schema = make_schema(columns)
+    table = StatisticsRequest().propose_from_schema(schema, Scope(is_private=is_private))
+    assert table.columns["x"].range == expected
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("has_started", "expected"), [(False, [0, 10]), (True, None)])
+def test_only_new_statistics_of_a_models_draft_take_that_range(drafts, tmp_path, has_started, expected):
+    drafts.from_codebook("x,integer,,0 to 10,")
+    federation = drafts.folder / "study/federation.toml"
+    folder = read_folder(federation)
+    if has_started:
+        count(folder, tmp_path / "runs", plan_statistics_study(folder.settings, 1.0).settings, None)
+    settings = describe(federation, 1.0, tmp_path / "runs", None).recorded.summary["settings"]
+    assert settings["table"]["columns"]["x"].get("range") == expected
