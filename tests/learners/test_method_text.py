@@ -31,6 +31,17 @@ def test_paragraph_describes_the_steps_and_the_noise(tmp_path, mechanism, sites,
     assert stated_facts == facts
 
 
+@pytest.mark.parametrize(
+    ("options", "method"),
+    [({}, "(FedAvg)"), ({"epsilon": 4.0, "mechanism": "dp-sgd"}, "averaging the sites' noised updates")],
+)
+def test_only_training_without_privacy_is_called_fedavg(tmp_path, options, method):
+    new_federation(tmp_path / "study", sites=3, **options)
+    settings = read_federation(tmp_path / "study/federation.toml")
+    assert settings.strategy.name == "fedavg"
+    assert method in next(describe_training(settings))
+
+
 def test_paragraph_names_the_options_of_the_local_optimizer(tmp_path):
     new_federation(tmp_path / "study", epsilon=4.0, mechanism="dp-sgd", sites=2)
     settings = read_federation(tmp_path / "study/federation.toml")
