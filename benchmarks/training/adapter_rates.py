@@ -43,8 +43,8 @@ class Job(NamedTuple):
     rounds: int
 
 
-def read_opinions(sources: Sequence[str] = ("amazonReviewSnippets",)) -> list[tuple[str, int]]:
-    """Return clearly negative (0) or positive (1) texts, in a fixed random order."""
+def read_opinions(sources: Sequence[str] = ("amazonReviewSnippets",), seed: int = 0) -> list[tuple[str, int]]:
+    """Return clearly negative (0) or positive (1) texts, in the random order of `seed`."""
     with zipfile.ZipFile(_TEXTS) as package:
         content = package.read("vaderSentiment-0.5/additional_resources/hutto_ICWSM_2014.tar.gz")
     lines = []
@@ -58,7 +58,7 @@ def read_opinions(sources: Sequence[str] = ("amazonReviewSnippets",)) -> list[tu
         _, rating, text = line.split("\t")
         if abs(float(rating)) > 1:
             opinions.append((text, int(float(rating) > 0)))
-    random.Random(0).shuffle(opinions)
+    random.Random(seed).shuffle(opinions)
     return opinions
 
 
