@@ -10,7 +10,8 @@ from fedbucket.protocol.notices import Notice, list_warning_texts
 from fedbucket.protocol.settings import FederationSettings
 
 PRETRAINED_REMEDY = (
-    "Instead of a whole pretrained model, train an adapter, or only a classifier's head and the normalisation layers."
+    "Instead of a whole pretrained model, train an adapter, or only a classifier's head and the normalisation layers. "
+    "For text, try the adapter first."
 )
 # Rules of thumb for warnings. A model that passes them can still be poor, because the mean gradient is usually much
 # shorter than the clip norm.
