@@ -13,6 +13,7 @@ AZURITE := .cache/azurite/node_modules/azurite
 AZURITE_VERSION := 3.35.0
 AZURE_CLI := .cache/azure-cli
 LOWEST := .cache/lowest
+LOWEST_LOCAL := .cache/lowest-local
 LOWEST_PYTHON := 3.11.0
 NEWEST := .cache/newest
 NEWEST_PYTHON := 3.14
@@ -24,6 +25,8 @@ LOWEST_TESTS := tests/tables/sql/test_command.py tests/ui/notebook/test_new.py t
 	tests/protocol/stores/test_credentials.py tests/protocol/stores/test_s3.py tests/ui/console/test_guards.py \
 	tests/learners/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py \
 	tests/tables/formats/test_empty_lines.py
+LOWEST_INSTALL := $(BIN)/uv pip install --quiet --resolution lowest-direct -r pyproject.toml --editable .
+LOWEST_WARNINGS := -W ignore::DeprecationWarning -W ignore::PendingDeprecationWarning -W ignore::ResourceWarning
 # Not the extra `dev`, whose many tools would hold some libraries back.
 UNPINNED_PACKAGES := --editable '.[dask,emulators,local,pandas,sql,stats-files]' \
 	pytest pytest-xdist hypothesis psutil polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
@@ -103,14 +106,19 @@ test-all: $(VENV)/dev azurite transformers  ## every test, including those marke
 	$(PYTEST) -m alone
 	$(MAKE) --keep-going lint-platforms lowest newest unpinned windows
 
+# The extra `local` gets an environment of its own, because `dev` needs click 8.2. The other environment takes its PyTorch and
+# pydantic from there. Otherwise, the newest dependencies of the emulator moto would hold them above their floors.
 # Old libraries use what their own dependencies have deprecated. Any warning that a user would see is still an error.
 lowest: $(VENV)/dev azurite  ## test with the lowest Python and dependencies that pyproject.toml allows; needs micromamba
 	test -d $(LOWEST)-python || \
 		micromamba create --quiet --yes --prefix "$(CURDIR)/$(LOWEST)-python" --channel conda-forge python=$(LOWEST_PYTHON)
+	$(BIN)/uv venv --quiet --clear --python $(LOWEST)-python/bin/python $(LOWEST_LOCAL)
+	$(LOWEST_INSTALL) --python $(LOWEST_LOCAL) --extra local 'pytest>=8.3'
+	$(LOWEST_LOCAL)/bin/python -m pytest -q --noconftest tests/installation/floors.py $(LOWEST_WARNINGS)
 	$(BIN)/uv venv --quiet --clear --python $(LOWEST)-python/bin/python $(LOWEST)
-	$(BIN)/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct --all-extras -r pyproject.toml --editable .
-	$(WITH_TOOLS) $(LOWEST)/bin/python -m pytest -q -m "not slow" $(LOWEST_TESTS) \
-		-W ignore::DeprecationWarning -W ignore::PendingDeprecationWarning -W ignore::ResourceWarning
+	$(BIN)/uv pip freeze --quiet --python $(LOWEST_LOCAL) | grep -E '^(torch|pydantic)==' > $(LOWEST)/floors.txt
+	$(LOWEST_INSTALL) --python $(LOWEST) --all-extras --constraint $(LOWEST)/floors.txt
+	$(WITH_TOOLS) $(LOWEST)/bin/python -m pytest -q -m "not slow" $(LOWEST_TESTS) $(LOWEST_WARNINGS)
 
 newest:  ## the quick tests on the newest supported Python; needs micromamba
 	test -d $(NEWEST)/python || \
