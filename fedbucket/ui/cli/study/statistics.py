@@ -93,7 +93,8 @@ def command(
             description = describe_published(store, name, out or Path("runs") / name)
             export_arguments = ["--parent", str(parent), "--study", name, "--out", str(description.page.parent)]
         if as_json:
-            click.echo(json.dumps(description.content, indent=2, ensure_ascii=False))
+            notices = [notice.to_json() for notice in description.recorded.result.notices]
+            click.echo(json.dumps(description.content | {"notices": notices}, indent=2, ensure_ascii=False))
             return
         echo_lines([*describe_result(description.recorded.result), ""])
         echo_lines(_describe_changes(description.content, federation))
