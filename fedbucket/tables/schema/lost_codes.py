@@ -1,10 +1,12 @@
 """Name the labelled codes that a draft reads by a guess, in one message for all columns."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
+from fedbucket.tables.formats.normalising import parse_number
 from fedbucket.tables.formats.value_labels import may_mean_no_answer
 from fedbucket.tables.rows.labelled_numbers import mentions_amount
 from fedbucket.wording import join_first_few, series
@@ -65,14 +67,30 @@ def refuse_lost_amounts(source: str, lost: LabelsByColumn, declaration: str) -> 
         )
 
 
-def name_lost_codes(lost: LabelsByColumn, remedy: str) -> Iterator[Notice]:
+def refuse_renumbered_amounts(source: str, labels: LabelsByColumn) -> None:
+    """Raise TaskError if a number's code is labelled with another number, as 1 = "0" is. Either may be meant."""
+    renumbered = {}
+    for name, by_code in labels.items():
+        numbers = {code: parse_number(label) for code, label in by_code.items()}
+        codes = [code for code, number in numbers.items() if not math.isnan(number) and number != parse_number(code)]
+        renumbered[name] = {code: by_code[code] for code in codes}
+    if any(renumbered.values()):
+        raise TaskError(
+            f"{source}: a code and its label are different numbers: {describe_codes(renumbered)}. If the labels are "
+            "the values, replace the list of codes by their limits. An SPSS or Stata file is then read by its labels, "
+            "and any other file must contain them. If the codes are the values, remove those labels from the codebook "
+            "and from the files"
+        )
+
+
+def name_lost_codes(lost: LabelsByColumn, remedy: str, note_remedy: str = "") -> Iterator[Notice]:
     """Name the codes that a draft makes missing. It is only a note if every label says that there is no answer."""
     labels = [label for by_code in lost.values() for label in by_code.values()]
     if not labels:
         return
     sentence = f"These codes count as missing: {describe_codes(lost)}."
     if all(map(may_mean_no_answer, labels)):
-        yield Notice("proposed-setting", sentence)
+        yield Notice("proposed-setting", sentence, remedy=note_remedy)
     else:
         yield Notice("doubtful-column", sentence, remedy=remedy)
 

@@ -1,5 +1,6 @@
 """`new` makes no code of a survey a wrong number: it reads the code rightly, names it, or stops."""
 
+import json
 import tomllib
 
 import numpy as np
@@ -281,3 +282,39 @@ def test_only_new_statistics_of_a_models_draft_take_that_range(drafts, tmp_path,
         count(folder, tmp_path / "runs", plan_statistics_study(folder.settings, 1.0).settings, None)
     settings = describe(federation, 1.0, tmp_path / "runs", None).recorded.summary["settings"]
     assert settings["table"]["columns"]["x"].get("range") == expected
+
+
+def test_a_score_whose_labels_are_other_numbers_stops_the_draft(drafts):
+    error = drafts.from_codebook("x,number,1 = 0; 2 = 1; 3 = 2,,", f"--target x {LINEAR}", status=1)
+    assert "'x' has 1 = '0', 2 = '1' and 3 = '2'" in error
+    assert not (drafts.folder / "study").exists()
+
+
+def test_a_score_may_be_labelled_with_its_own_numbers(drafts):
+    drafts.from_codebook("x,number,0 = left; 1 = 1; 2 = 02; 3 = right,,", f"--target x {LINEAR}")
+    assert drafts.column["plausible"] == [0, 3]
+
+
+def test_a_point_that_is_taken_for_no_answer_gets_a_remedy(drafts):
+    output = drafts.from_codebook("x,number,0 = no information; 1 = low; 2 = high,0 to 2,", f"--target x {LINEAR}")
+    assert "0 = 'no information'" in output
+    assert "remove it from `missing_codes`" in output
+
+
+def test_a_members_erased_point_is_named_beside_another_difference(drafts):
+    drafts.from_codebook(f"x,integer,{SCALE},,", f"--target x {LINEAR}")
+    codebook = drafts.folder / "codebook.csv"
+    codebook.write_text(codebook.read_text().replace(f"{SCALE},,", f"{SCALE},,5"))
+    table = read_federation(drafts.folder / "study/federation.toml").table
+    notices = compare_with_study(table, {"north": read_dictionary(codebook)})
+    assert any("missing code 5 = 'sehr gut'" in notice.sentence for notice in notices)
+
+
+@pytest.mark.lengthy
+def test_statistics_name_a_learned_range_and_keep_their_warnings_in_json(drafts):
+    drafts.from_files([*range(40), *[np.nan] * 20], options="--target x --task regression", files="abc")
+    text = drafts.parties.run("parent", "statistics study --means")
+    assert "are of values clipped to a learned range" in text
+    printed = drafts.parties.run("parent", "statistics study --means --json")
+    notices = json.loads(printed[printed.index("{") :])["notices"]
+    assert any("were left out" in notice["sentence"] for notice in notices)
