@@ -5,10 +5,13 @@ from unittest.mock import patch
 import pytest
 
 from fedbucket.aggregator.studies import required_version
+from fedbucket.protocol.consortium.heartbeats import Presence
+from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.privacy.absence_cost import describe_needed_approvals
 from fedbucket.protocol.public import read_settings
 from fedbucket.studies.propose.needed_approvals import choose_approvals
+from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 from tests.support.studies.consortium import MASKED, Consortium
 from tests.support.studies.parties import Parties
 
@@ -39,6 +42,14 @@ def test_other_studies_keep_their_rule():
     needed = [choose_approvals(settings, consortium.bucket).needed_to_start for settings in (exact, unmasked, demanded)]
     assert needed == [10, 6, 10]
     assert describe_needed_approvals(unmasked).startswith("6 of the 10 members must approve")
+
+
+@pytest.mark.parametrize("sections", [{}, MASKED], ids=["unmasked", "masked"])
+def test_an_older_member_never_weakens_a_demand_for_all(sections):
+    demanded = make_consortium(10).settings(quorum=8, terms={"approvals": "all"}, **sections)
+    liveness = Liveness(required_version(demanded), Presence(), {"site-00": Presence(version="0.10.0")})
+    adapted, _ = adapt_to_older_parties(demanded, liveness, chosen=())
+    assert adapted.needed_to_start == 10
 
 
 def test_a_proposed_study_keeps_needing_all():
