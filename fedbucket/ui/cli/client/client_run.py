@@ -9,6 +9,7 @@ client.toml. A `MemberLoop` answers the studies of the site's consortiums.
 import logging
 import os
 import signal
+import threading
 import time
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -46,6 +47,7 @@ from fedbucket.ui.cli.terminal import FILE, UNTIL, log_to_terminal, plain_errors
 log = logging.getLogger(__name__)
 
 _EXIT_TERMINATED = 143  # the shell's exit status after SIGTERM
+_sigterm_arrived = threading.Event()
 
 
 @click.command(name="run")
@@ -90,6 +92,7 @@ def command(
     if has_console_options and not console:
         raise click.UsageError("--console-port and --console-origin need --console")
     log_to_terminal()
+    _sigterm_arrived.clear()
     handle_signal(signal.SIGTERM, _handle_sigterm)
     console_server: AbstractContextManager[None] = nullcontext()
     if console:
@@ -120,7 +123,7 @@ def _participate(client: Path, downloads: Path, once: bool, every: int | None, o
             log.error("%s\nNothing is sent until %s is corrected", escape_invisible(str(error)), client)
             problem = Problem(subject=client.name, message=str(error), retry_at=None)
             _open_health(client).write(Health(problems=(problem,)))
-            while not watched.has_changed():
+            while not _should_restart(watched):
                 time.sleep(SHORTEST_PAUSE)
     return status
 
@@ -164,7 +167,7 @@ def _run(
     heartbeats = HeartbeatSender("cron") if once else HeartbeatSender("process", every)
     loop = MemberLoop(replace(member, heartbeats=heartbeats), make_participation)
     pacing = Pacing(every)
-    while not watched.has_changed():
+    while not _should_restart(watched):
         # Heartbeats show the coordinator that this site is running. They go first, because a stand-alone study could
         # delay them while it reads its data.
         loop.send_heartbeats()
@@ -201,8 +204,8 @@ def _run_stand_alone(
     status: int | None
     if once:
         status = participation.once()
-    elif participation.run_until_done(every, watched.has_changed, pauses):  # all studies have finished
-        status = participation.outcome_status
+    elif participation.run_until_done(every, partial(_should_restart, watched), pauses):
+        status = participation.outcome_status  # all studies have finished
     elif watched.has_changed():
         status = None
     else:  # a study was refused
@@ -251,4 +254,12 @@ def _handle_sigterm(_signal: int, _frame: FrameType | None) -> None:
     The signal may interrupt a write to the log. Printing to the same stream would then raise RuntimeError, which the
     logger swallows, so the process would keep running.
     """
+    _sigterm_arrived.set()
     raise _Terminated
+
+
+def _should_restart(watched: WatchedFile) -> bool:
+    """Return whether the settings have changed. Raises `_Terminated` again if a library has swallowed it."""
+    if _sigterm_arrived.is_set():
+        raise _Terminated
+    return watched.has_changed()
