@@ -277,6 +277,7 @@ def test_private_statistics_take_a_short_scales_limits_as_its_range(limits, is_p
 def test_only_new_statistics_of_a_models_draft_take_that_range(drafts, tmp_path, has_started, expected):
     drafts.from_codebook("x,integer,,0 to 10,")
     federation = drafts.folder / "study/federation.toml"
+    federation.write_text(federation.read_text().replace("skip_empty_lines = true\n", ""))  # an earlier draft
     folder = read_folder(federation)
     if has_started:
         count(folder, tmp_path / "runs", plan_statistics_study(folder.settings, 1.0).settings, None)
