@@ -14,6 +14,7 @@ Each commit is installed into a temporary folder and run on this environment's l
 - `scored-*.zip`, `absence-*.zip`, for 0.7.0: networks with a private score, and with a site that is skipped;
 - `named-*.zip`, for 0.8.0: a network with agreed columns and classes, its sites' comparisons and a model's origins;
 - `moments-*.zip`, for 0.10.0: a convolutional classifier that FedAvg trains with shared moments;
+- `weighted-*.zip`, `pretrained-*.zip`, for 0.11.0: FedAvg's version 1, with moment weights and with the plain mean;
 - `package.zip`, for the commits in `RELEASES`: the package, with which `test_mixed_versions` runs an old party;
 - `surface.json`: the names in the public interface (see `surface`), and the digests of some settings files.
 
@@ -56,6 +57,7 @@ RELEASES = {
     "0.8.0": "40daf8ca",
     "0.9.0": "987c6d0a",
     "0.10.0": "0bbc65ba9",
+    "0.11.0": "331e1eba2",
 }
 # Groups of archives from `script_studies`. The settings of each group's first study are stored with their digest.
 SCRIPT_STUDIES = {
@@ -65,6 +67,10 @@ SCRIPT_STUDIES = {
     RELEASES["0.7.0"]: [("scored-finished", "scored-unfinished"), ("absence-finished", "absence-unfinished")],
     RELEASES["0.8.0"]: [("named-finished", "named-unfinished")],
     RELEASES["0.10.0"]: [("moments-finished", "moments-unfinished")],
+    RELEASES["0.11.0"]: [
+        ("weighted-finished", "weighted-unfinished"),
+        ("pretrained-finished", "pretrained-unfinished"),
+    ],
 }
 CLIENTS = ("hospital-a", "hospital-b", "hospital-c")
 ROUNDS = 3
