@@ -3,10 +3,11 @@
 from dataclasses import dataclass, replace
 
 from fedbucket.protocol.errors import SettingsError
-from fedbucket.studies.create.methods import LOCAL_ADAMW, Method, StudyOptions, choose_one_step
+from fedbucket.studies.create.methods import LOCAL_ADAMW, LOCAL_SGD, Method, StudyOptions, choose_one_step
 from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
 
 _MICRO_BATCH = 256  # bounds the memory of a full-batch step
+_LOCAL_METHODS = {"adamw": LOCAL_ADAMW, "sgd": LOCAL_SGD}
 _NEEDS_NO_EPSILON = (
     "local epochs have no noise: pass epsilon=None. For several private steps per round, use a task with DP-SGD: "
     "`fedbucket new STUDY --epsilon 4 --mechanism dp-sgd`"
@@ -20,20 +21,27 @@ class LocalEpochs:
     epochs: int
     batch_size: int | None = None
     proximal: float | None = None
+    optimizer: str | None = None
 
 
 def read_local_epochs(
-    epsilon: float | None, epochs: int | None, batch_size: int | None, proximal: float | None
+    epsilon: float | None,
+    epochs: int | None,
+    batch_size: int | None,
+    proximal: float | None,
+    optimizer: str | None = None,
 ) -> LocalEpochs | None:
     """Return the options of a Python call, or None without local epochs; raises SettingsError."""
     if epochs is None:
-        for name, value in {"batch_size": batch_size, "proximal": proximal}.items():
+        for name, value in {"batch_size": batch_size, "proximal": proximal, "optimizer": optimizer}.items():
             if value is not None:
                 raise SettingsError(name, ["applies only to FedAvg: add epsilon=None, local_epochs=1, or leave it out"])
         return None
     if epsilon is not None:
         raise SettingsError("local_epochs", [_NEEDS_NO_EPSILON])
-    return LocalEpochs(epochs, batch_size, proximal)
+    if optimizer not in (None, *_LOCAL_METHODS):
+        raise SettingsError("optimizer", [f'expected the name "adamw" or "sgd", got {optimizer!r}'])
+    return LocalEpochs(epochs, batch_size, proximal, optimizer)
 
 
 def choose_exact_method(options: StudyOptions, local: LocalEpochs | None) -> Method:
@@ -48,9 +56,12 @@ def choose_exact_method(options: StudyOptions, local: LocalEpochs | None) -> Met
 
     if options.self_tuning:
         raise SettingsError("self_tuning", ["applies to one step per round, and not to local_epochs: leave it out"])
-    train = {"exact_updates": "local-epochs", **LOCAL_ADAMW.train}
+    if local.optimizer == "sgd" and options.learning_rate is None:
+        raise SettingsError("learning_rate", ['no rate of "sgd" suits all models: pass one, and try 0.03 first'])
+    method = _LOCAL_METHODS[local.optimizer or "adamw"]
+    train = {"exact_updates": "local-epochs", **method.train}
     train["local_epochs"] = local.epochs
     train["proximal_mu"] = local.proximal
     if local.batch_size is not None:
         train["batch_size"] = local.batch_size
-    return replace(LOCAL_ADAMW, train=train)
+    return replace(method, train=train)

@@ -46,6 +46,7 @@ def simulate(
     local_epochs: int | None = None,
     batch_size: int | None = None,
     proximal: float | None = None,
+    optimizer: str | None = None,
     learning_rate: float | None = None,
     clip_norm: float | None = None,
     sampling_probability: float | None = None,
@@ -79,8 +80,10 @@ def simulate(
         rounds: the number of rounds; by default 100, or 20 with `local_epochs`.
         local_epochs: with `epsilon=None`, train by FedAvg with this many epochs per round, instead of one step.
         batch_size, proximal: with `local_epochs`, the examples per step (32), and FedProx's μ (0).
-        learning_rate: the first rate of the coordinator's optimizer or, with `local_epochs`, of the sites' AdamW. By
-            default, it is smaller for pretrained weights.
+        optimizer: with `local_epochs`, "adamw" (the default), or "sgd" for textbook FedAvg: the plain mean of plain SGD
+            steps, at the constant `learning_rate` that you pass.
+        learning_rate: the first rate of the coordinator's optimizer or, with `local_epochs`, of the sites'. By default,
+            it is smaller for pretrained weights.
         clip_norm: a fixed bound on an example's gradient. By default, the study tunes it, and the learning rates.
         sampling_probability: the share of a site's examples in each private round. Less saves time, and raises ε if
             secure aggregation fails. By default it is 1, and can be less from 10,000 examples on.
@@ -133,7 +136,7 @@ def simulate(
             sizes,
             epsilon,
             rounds=rounds,
-            local_epochs=read_local_epochs(epsilon, local_epochs, batch_size, proximal),
+            local_epochs=read_local_epochs(epsilon, local_epochs, batch_size, proximal, optimizer),
             clip_norm=clip_norm,
             learning_rate=learning_rate,
             sampling_probability=sampling_probability,
