@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 import fedbucket
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.stores import open_store
 from tests.compatibility.make_fixtures import RELEASES, open_fixture
 from tests.compatibility.table_studies import GLM, SITES, replace_in, write_tables
 from tests.support.checkout import ROOT
@@ -19,6 +21,16 @@ from tests.support.checkout import ROOT
 pytestmark = pytest.mark.lengthy
 
 MAX_POLLS = 80  # per study
+NORMALISED_TASK = """
+import torch
+
+def model():
+    return torch.nn.Sequential(torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2))
+
+def data(source, split):
+    inputs = torch.randn(400, 2, generator=torch.Generator().manual_seed(0))
+    return torch.utils.data.TensorDataset(inputs, (inputs[:, 0] > 0).long()) if split == "train" else None
+"""
 
 
 @contextmanager
@@ -72,8 +84,10 @@ class MixedConsortium:
         """Draft a study with the release, so that both versions understand it."""
         self.released(self.root, "new", name, *options, "--from", *(f"{site}.csv" for site in SITES))
 
-    def run_study(self, name, *options):
-        self.parent(self.root, "start", *options, "--name", name, "--parent", self.url, "--purpose", "Why?", "--yes")
+    def run_study(self, name, *options, coordinator=None):
+        """Run a study to its end, and return the output of `start`, which the parent's version runs by default."""
+        proposal = ("--name", name, "--parent", self.url, "--purpose", "Why?", "--yes")
+        started = (coordinator or self.parent)(self.root, "start", *options, *proposal)
         for site, member in self.members.items():
             member(
                 self.root / site, "approve", "client.toml", "--study", name, "--yes", "--fingerprint", self.fingerprint
@@ -83,7 +97,7 @@ class MixedConsortium:
             for site, member in self.members.items():
                 member(self.root / site, "client", "run", "client.toml", "--once")
             if (self.root / "parent/grove/public" / name / "finished.json").exists():
-                return
+                return started
         raise AssertionError(f"{name} did not finish")
 
     def assert_complete(self, name):
@@ -110,10 +124,8 @@ def list_pairings():
         yield pytest.param((version, parent), marks=marks, id=f"{version} {parent}")
 
 
-@pytest.fixture(scope="module", params=list(list_pairings()))
-def consortium(request, tmp_path_factory):
-    version, parent = request.param
-    root = tmp_path_factory.mktemp("mixed").resolve()
+@contextmanager
+def open_consortium(root, version, parent):
     with open_fixture(f"{RELEASES[version]}/package") as content:
         content.extractall(root / "released")
     with (
@@ -127,6 +139,41 @@ def consortium(request, tmp_path_factory):
         else:
             parties = (current, released)
         yield MixedConsortium(root, *parties, released, version)
+
+
+@pytest.fixture(scope="module", params=list(list_pairings()))
+def consortium(request, tmp_path_factory):
+    with open_consortium(tmp_path_factory.mktemp("mixed").resolve(), *request.param) as opened:
+        yield opened
+
+
+@pytest.mark.parametrize("parent", ["released parent", "current parent"])
+def test_fedavg_keeps_version_1_beside_0_11_0(tmp_path, parent):
+    with open_consortium(tmp_path.resolve(), "0.11.0", parent) as consortium:
+        root = consortium.root
+        (current,) = set(consortium.members.values()) - {consortium.released}
+        consortium.run_study("before", "pilot/federation.toml", "--counts")  # every party has then sent a heartbeat
+        current(root, "new", "net", "--rounds", 4)
+        for folder in ("net", *(f"{site}/tasks" for site in SITES)):
+            (root / folder).mkdir(exist_ok=True)
+            (root / folder / "task.py").write_text(NORMALISED_TASK)
+        options = ("net/federation.toml", "--task", "net/task.py")
+
+        started = " ".join(consortium.run_study("net", *options, coordinator=current).split())
+
+        assert "leaves out FedAvg's rules" in started
+        assert "(0.11.0)" in started
+        consortium.assert_complete("net")
+        train = read_settings(open_store(consortium.url), "grove.net").train
+        assert (train.moment_weights, train.fedavg_version) == (True, 1)
+        demand = ("--name", "newer", "--set", "train.fedavg_version=2", "--purpose", "Why?")
+        demanded = current(root, "start", *options, "--parent", consortium.url, *demand)
+        assert "must upgrade first" in " ".join(demanded.split())
+        older_site = next(site for site, member in consortium.members.items() if member is consortium.released)
+        refusal = consortium.released(
+            root / older_site, "approve", "client.toml", "--study", "newer", "--yes", expected=1
+        )
+        assert "0.12.0" in refusal
 
 
 def test_a_released_client_runs_beside_its_members_dictionary(consortium):

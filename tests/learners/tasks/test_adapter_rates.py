@@ -11,8 +11,8 @@ RANDOM = np.random.default_rng(0)
 # 100 steps in all
 SETTINGS = SimpleNamespace(
     rounds=10,
-    train=SimpleNamespace(batch_size=10, local_epochs=1, shared_moments=True),
-    client=[SimpleNamespace(examples=100)],
+    train=SimpleNamespace(batch_size=10, local_epochs=1, shared_moments=True, moment_weights=False),
+    client=[SimpleNamespace(id="north", examples=100)],
 )
 
 

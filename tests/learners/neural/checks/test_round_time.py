@@ -8,7 +8,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.neural.checks.round_time import RoundTimer
 from fedbucket.protocol.errors import TaskError
 from tests.support.neural.tasks import make_task, study
-from tests.support.settings import client_settings
+from tests.support.settings import client_settings, federation_settings
 
 ROWS = 5000
 
@@ -50,6 +50,15 @@ def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
     estimated = estimate(rows, study(privacy, ROWS, **train))
     assert estimated.seconds == pytest.approx(passes * ROWS * rows.seconds, rel=0.12)
     assert rows.reads < ROWS / 10
+
+
+@pytest.mark.parametrize(("declared", "passes"), [(ROWS, 3), (2 * ROWS, 3.5)])
+def test_the_repeats_of_a_small_site_count(declared, passes):
+    train = {"optimizer": "adamw", "batch_size": 8, "moment_weights": True, "fedavg_version": 2}
+    roster = [{"id": "alder", "examples": declared}, {"id": "birch", "examples": 5 * ROWS}]
+    rows = SlowRows()
+    estimated = estimate(rows, federation_settings(train=train, client=roster))
+    assert estimated.seconds == pytest.approx(passes * ROWS * rows.seconds, rel=0.05)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.learners.neural.task import load_task
 from fedbucket.learners.tasks.score_vectors import weigh_scores
 from fedbucket.protocol import keys
 from fedbucket.protocol.centres import CentredLayer, Centres
@@ -23,10 +24,11 @@ from fedbucket.protocol.clipping import HISTOGRAM, STATISTICS, Clipping
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.scoring import COUNT
-from fedbucket.protocol.stores import exists
+from fedbucket.protocol.stores import ANY_SIZE, exists
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.start import first_model
 from tests.support.federations.tuned import TUNED
+from tests.support.neural.tasks import assignment, trainer
 from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import federation_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders
@@ -112,6 +114,7 @@ FEDERATIONS = {
     "scored": ("def data(source, split): return rows()\n", ONE_STEP),
     "sgd-spectral": (SPECTRAL, DP_SGD),
     "augmented": (AUGMENTED, ONE_STEP),
+    "fedavg": ("", {"mechanism": "none"}),
     "other-rows": (OTHER_ROWS, ONE_STEP),
     "dying": (DYING, ONE_STEP),
     "sgd-lazy": (LAZY, DP_SGD),  # starts after rank 1 has died
@@ -169,6 +172,9 @@ def start_federation(members, name):
     method = {"rounds": 8, "strategy": TUNED | {"tuning_version": 2}} if name in TUNED_ROUNDS else {"rounds": 1}
     if name == "scored":
         method = {"rounds": 6, "strategy": TUNED, "metrics": {"private_score": True}}
+    if name == "fedavg":  # beside this larger site, alder plans 25 steps instead of its own 10
+        roster.append({"id": "birch", "examples": 1280})
+        method["train"] = {"optimizer": "adamw", "batch_size": 32, "moment_weights": True, "fedavg_version": 2}
     settings = federation_settings(quorum=1, name=name, privacy=privacy, client=roster, **method)
     model = first_model(task, settings)
     if name in TUNED_ROUNDS:
@@ -248,6 +254,16 @@ def test_a_dead_rank_is_an_error_and_the_round_resumes_at_once(job):
     assert "round 1 of sgd-lazy resumes from checkpoint" in job.log
     (resumed,) = select(job, kind="sum", study="dying")
     assert resumed["error"] < 1e-5  # the checkpoint orders the rows differently, which changes rounding errors
+
+
+def test_fedavg_gives_the_update_of_one_process(job):
+    bucket = job.members.bucket
+    settings = read_settings(bucket, "fedavg")
+    task = load_task(job.members.root / "alder/fedavg.py")
+    model = bucket.read(str(keys.Model("fedavg", 0)), limit=ANY_SIZE)
+    expected = trainer(task, settings)(assignment(settings, model))
+    uploaded = layout.load(bucket.read(str(keys.Answer("fedavg", "alder", 0)), limit=ANY_SIZE))
+    np.testing.assert_allclose(uploaded["0.weight"], expected.weights["0.weight"], atol=1e-4)
 
 
 def test_rounds_are_charged_once_and_only_rank_0_opens_buckets(job):

@@ -1,0 +1,75 @@
+"""With `train.fedavg_version = 2`, all sites' rates have the same sum in a round, within two limits."""
+
+import pytest
+
+from fedbucket.learners.tasks.few_steps import warn_of_few_steps, warn_of_unequal_steps
+from fedbucket.learners.tasks.method_text import describe_training
+from fedbucket.learners.tasks.site_steps import plan_site_steps
+from fedbucket.studies.approve.study_text import describe_study
+from tests.support.settings import PRIVATE, federation_settings
+
+VERSION_2 = {"optimizer": "adamw", "batch_size": 10, "moment_weights": True, "fedavg_version": 2}
+
+
+def study(*sizes, train=None, **sections):
+    roster = [{"id": f"site-{number}", "examples": size} for number, size in enumerate(sizes)]
+    return federation_settings(quorum=len(sizes), client=roster, train=VERSION_2 | (train or {}), **sections)
+
+
+def list_plans(settings):
+    return list(plan_site_steps(settings).values())
+
+
+def test_small_sites_repeat_their_rows_up_to_the_mean():
+    # The sites' own steps are 20, 6 and 4. The average example's site then takes (200·20 + 60·10 + 40·10) / 300.
+    plans = list_plans(study(200, 60, 40))
+    assert [plan.steps for plan in plans] == [20, 10, 10]
+    assert [plan.steps * plan.rate_factor for plan in plans] == pytest.approx([50 / 3] * 3)
+
+
+def test_equal_sites_are_unchanged():
+    assert list_plans(study(95, 95, 95, train={"local_epochs": 3})) == [(30, 1.0)] * 3
+
+
+def test_a_tiny_site_takes_at_most_four_times_its_steps_and_three_times_the_rate():
+    _, tiny = list_plans(study(2000, 20))
+    assert tiny == (8, 3)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"train": {"fedavg_version": 1}},
+        {"train": {"moment_weights": False}},
+        {"train": {"optimizer": "sgd"}},
+        {"privacy": PRIVATE},
+        {"strategy": {"name": "median"}},
+        {"round": {"max_update_norm": 1.0}},
+    ],
+)
+def test_the_rule_applies_only_with_the_weighted_mean(changes):
+    assert list_plans(study(200, 60, 40, **changes)) == [(20, 1.0), (6, 1.0), (4, 1.0)]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "version", "is_warned"),
+    [((300, 100), 1, False), ((310, 100), 1, True), ((2000, 100), 2, False), ((4000, 100), 2, True)],
+)
+def test_sums_that_stay_far_apart_get_a_warning(sizes, version, is_warned):
+    assert bool(warn_of_unequal_steps(study(*sizes, train={"fedavg_version": version}))) == is_warned
+
+
+def test_the_warning_of_few_steps_counts_the_repeats():
+    (notice,) = warn_of_few_steps(study(200, 60, 40))
+    assert "only 30 gradient steps" in " ".join(notice.sentence.split())
+
+
+@pytest.mark.parametrize(("version", "sizes"), [(1, (200, 60)), (2, (200, 60)), (2, (200, 200))])
+def test_the_review_and_the_methods_describe_the_rules_that_apply(version, sizes):
+    settings = study(*sizes, train={"fedavg_version": version})
+    review = " ".join(describe_study(settings, brief=True)["Privacy"])
+    methods = " ".join(describe_training(settings, moment_weights=True))
+    for text in (review, methods):
+        assert ("embedding table" in text) == (version == 2)
+        assert ("last quarter of the rounds" in text) == (version == 2)
+        assert ("below the mean size" in text) == (version == 2 and sizes == (200, 60))
