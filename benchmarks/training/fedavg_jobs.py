@@ -41,6 +41,7 @@ class Job:
     score: Callable[[Tensor, Tensor], float]
     rates: tuple[float, ...] = (1e-3, 3e-3, 1e-2)
     uses_sgd: bool = False
+    momentum: float = 0.9  # of SGD
 
 
 def load_job(name: str, survival: Path | None, seed: int = 0) -> Job:

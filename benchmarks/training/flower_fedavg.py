@@ -1,10 +1,11 @@
 """Train a job of `fedavg` with Flower's FedAvg strategy, in Flower's environment. Prints JSON.
 
 The clients run in this process, at a constant rate. They use AdamW or, in the classifiers' jobs, SGD with momentum. The
-mean test score of all runs chooses among three rates.
+mean test score of all runs chooses among three rates. With `--textbook RATE`, they use plain SGD at that rate.
 """
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -46,7 +47,7 @@ def _train_epoch(job: Job, model: nn.Module, rows: Rows, rate: float) -> Any:
     parameters = model.train().parameters()
     optimizer: torch.optim.Optimizer
     if job.uses_sgd:
-        optimizer = torch.optim.SGD(parameters, rate, momentum=0.9, fused=True)
+        optimizer = torch.optim.SGD(parameters, rate, momentum=job.momentum, fused=True)
     else:
         optimizer = torch.optim.AdamW(parameters, rate, fused=True)
     for batch in torch.split(torch.randperm(len(targets)), _BATCH_SIZE):
@@ -73,8 +74,11 @@ def _score_run(job: Job, rate: float, seed: int) -> float:
 @click.argument("name")
 @click.argument("runs", type=int)
 @click.argument("survival", type=click.Path(path_type=Path), required=False)
-def main(name: str, runs: int, survival: Path | None) -> None:
+@click.option("--textbook", type=float, metavar="RATE")
+def main(name: str, runs: int, survival: Path | None, textbook: float | None) -> None:
     jobs = [load_job(name, survival, seed) for seed in range(runs)]
+    if textbook is not None:
+        jobs = [replace(job, rates=(textbook,), uses_sgd=True, momentum=0.0) for job in jobs]
     means = {}
     for rate in jobs[0].rates:
         means[rate] = fmean(_score_run(job, rate, seed) for seed, job in enumerate(jobs))

@@ -1,10 +1,12 @@
-"""Compare FedAvg's default with the plain mean, without and with `train.shared_moments`. Prints JSON.
+"""Compare FedAvg's default with its version 1, with the plain mean, and with pooled training. Prints JSON.
 
     python -m benchmarks.weighted_mean --job wages --job word-lstm --runs 1
 
-The twelve small jobs and the two text jobs have three alike sites. "pretrained-events" and "adapter-events" train a
-tiny BERT, in full or by LoRA, at five sites with unequal event rates. They need the texts of `make lora-text`.
-The first of them has the plain mean under all settings.
+The twelve small jobs and the two text jobs have three alike sites. The jobs "…-events" have five sites with unequal
+event rates, and in "unequal-…", the sites with more events are smaller. "pretrained" and "adapter" train a tiny BERT,
+in full or by LoRA, on the texts of `make lora-text`. The ResNet and "unseen-inputs" need the images of
+`make pretrained`. Pooled training uses AdamW for one epoch per round, at the better of two falling rates, which is
+chosen on the test set.
 """
 
 import re
@@ -29,24 +31,32 @@ from benchmarks.printing import publish
 from benchmarks.training import small_jobs
 from benchmarks.training.adapter_rates import TINY_BERT, encode_text, read_opinions
 from benchmarks.training.fine_tuning import Classifier
-from benchmarks.training.risk_jobs import divide_by_event_rate, score_event_ratio
-from benchmarks.training.small_jobs import Job, Rows, Score
+from benchmarks.training.resnet_jobs import load_resnet_job
+from benchmarks.training.risk_jobs import divide_by_event_rate, read_credit, score_event_ratio
+from benchmarks.training.skewed_jobs import SKEWED_JOBS
+from benchmarks.training.small_jobs import Job, Rows, Score, join_rows
 from fedbucket.studies.create.methods import LOCAL_ADAMW
 
 _SITES = ("north", "south", "west")
 _MEANS = {
     "weighted": {},
+    "version-1": {"fedavg_version": 1},
     "plain": {"moment_weights": False},
     "shared": {"moment_weights": False, "shared_moments": True},
 }
+_POOLED = "pooled"
+_BATCH_SIZE = 32
+_PRETRAINED_RATES = (1e-4, 1e-3)
 _WIDTH = 48  # of the LSTM
 
 
 class Study(NamedTuple):
-    """A job, and its training rows by site."""
+    """A job, its training rows by site, its rounds, and the rates that pooled training tries."""
 
     job: Job
     sites: dict[str, Rows]
+    rounds: int = 20
+    pooled_rates: tuple[float, ...] = (0.002, 0.01)
 
 
 def _divide_evenly(load: Callable[[], Job]) -> Study:
@@ -110,7 +120,32 @@ def _build_adapted() -> nn.Module:
     return model
 
 
-def _negative_opinions(build: Callable[[], nn.Module]) -> Study:
+def _score_events(output: Tensor, labels: Tensor) -> Score:
+    return Score(score_event_ratio(output, labels), log_loss=float(functional.cross_entropy(output, labels)))
+
+
+def _bad_loans() -> Study:
+    sites, test = divide_by_event_rate(read_credit(), site_size=400, test_size=1100, seed=0, is_unequal=True)
+    build = partial(small_jobs.build_mlp, test[0].shape[1], 32, 2)
+    return Study(Job(join_rows(sites.values()), test, build, nn.CrossEntropyLoss(), _score_events), sites)
+
+
+def _unseen_inputs() -> Study:
+    """Three sites of 60 images have inverted ones, which the site of 3,000 lacks. The test set has only such images."""
+    read_clothes, build = SKEWED_JOBS["dense"]
+    images, labels = read_clothes()
+    sites = {"large": (images[:3000], labels[:3000])}
+    for start in (3000, 3060, 3120):
+        sites[f"tiny-{start}"] = -images[start : start + 60], labels[start : start + 60]
+    test = -images[3180:], labels[3180:]
+    return Study(Job(join_rows(sites.values()), test, build, nn.CrossEntropyLoss(), small_jobs.score_classes), sites)
+
+
+def _resnet(*, has_scanners: bool) -> Study:
+    return Study(*load_resnet_job(has_scanners=has_scanners), rounds=8, pooled_rates=_PRETRAINED_RATES)
+
+
+def _negative_opinions(build: Callable[[], nn.Module], *, is_unequal: bool = False) -> Study:
     """The event is a negative opinion. The score is the predicted over the observed events."""
     from transformers import AutoTokenizer
 
@@ -118,13 +153,9 @@ def _negative_opinions(build: Callable[[], nn.Module]) -> Study:
     opinions = read_opinions(("amazonReviewSnippets", "movieReviewSnippets", "tweets"))
     tokens = torch.stack([encode_text(tokenizer, text)["input_ids"] for text, _ in opinions])
     is_negative = 1 - torch.tensor([label for _, label in opinions])
-    sites, test = divide_by_event_rate((tokens, is_negative), site_size=200, test_size=2000, seed=0)
-
-    def score(output: Tensor, labels: Tensor) -> Score:
-        return Score(score_event_ratio(output, labels), log_loss=float(functional.cross_entropy(output, labels)))
-
-    inputs, labels = (torch.cat(parts) for parts in zip(*sites.values(), strict=True))
-    return Study(Job((inputs, labels), test, build, nn.CrossEntropyLoss(), score), sites)
+    sites, test = divide_by_event_rate((tokens, is_negative), 200, test_size=2000, seed=0, is_unequal=is_unequal)
+    job = Job(join_rows(sites.values()), test, build, nn.CrossEntropyLoss(), _score_events)
+    return Study(job, sites, pooled_rates=_PRETRAINED_RATES)
 
 
 JOBS: dict[str, Callable[[], Study]] = {
@@ -133,28 +164,59 @@ JOBS: dict[str, Callable[[], Study]] = {
     "bag-of-words": partial(_divide_evenly, _bag_of_words),
     "pretrained-events": partial(_negative_opinions, Classifier),
     "adapter-events": partial(_negative_opinions, _build_adapted),
+    "unequal-events": _bad_loans,
+    "unequal-pretrained-events": partial(_negative_opinions, Classifier, is_unequal=True),
+    "unequal-adapter-events": partial(_negative_opinions, _build_adapted, is_unequal=True),
+    "unseen-inputs": _unseen_inputs,
+    "resnet-scanners": partial(_resnet, has_scanners=True),
+    "resnet-classes": partial(_resnet, has_scanners=False),
 }
+
+
+def _train_pooled(study: Study, rate: float, seed: int) -> Score:
+    job = study.job
+    inputs, targets = job.train
+    torch.manual_seed(seed)
+    model = job.build().train()
+    optimizer = torch.optim.AdamW(model.parameters(), rate, fused=True)
+    for epoch in range(study.rounds):
+        optimizer.param_groups[0]["lr"] = rate * (1 - epoch / study.rounds)
+        for batch in torch.split(torch.randperm(len(targets)), _BATCH_SIZE):
+            if len(batch) > 1:  # batch normalisation needs two rows
+                optimizer.zero_grad()
+                torch.autograd.backward(job.loss(model(inputs[batch]), targets[batch]))
+                optimizer.step()
+    return job.evaluate(model)
+
+
+def _score_run(study: Study, mean: str, seed: int, rate: float | None) -> Score:
+    job = study.job
+    if mean == _POOLED:
+        scores = [_train_pooled(study, pooled_rate, seed) for pooled_rate in study.pooled_rates]
+        if job.score is _score_events:  # a ratio does not rank the models
+            return min(scores, key=lambda score: score.log_loss or 0)
+        return min(scores, key=lambda score: abs(score.value - 1))  # an accuracy, r² or perplexity is best at 1
+    options: dict[str, Any] = {"epsilon": None, "local_epochs": 1, "rounds": study.rounds, "learning_rate": rate}
+    torch.manual_seed(seed)
+    with (
+        patch.dict(LOCAL_ADAMW.train, _MEANS[mean]),  # `simulate` has no argument for these settings
+        warnings.catch_warnings(action="ignore", category=fedbucket.StudyWarning),
+    ):
+        run = fedbucket.simulate(job.build(), study.sites, job.loss, baselines=False, quiet=True, **options)
+    return job.evaluate(run.model())
 
 
 def measure(study: Study, mean: str, runs: int, rate: float | None) -> dict[str, float]:
     """Return the means of a job's scores."""
-    job = study.job
-    options: dict[str, Any] = {"epsilon": None, "local_epochs": 1, "learning_rate": rate, "baselines": False}
-    scores = []
-    for seed in range(runs):
-        torch.manual_seed(seed)
-        with (
-            patch.dict(LOCAL_ADAMW.train, _MEANS[mean]),  # `simulate` has no argument for these settings
-            warnings.catch_warnings(action="ignore", category=fedbucket.StudyWarning),
-        ):
-            run = fedbucket.simulate(job.build(), study.sites, job.loss, quiet=True, **options)
-        scores.append(job.evaluate(run.model())._asdict())
+    scores = [_score_run(study, mean, seed, rate)._asdict() for seed in range(runs)]
     return {name: fmean(score[name] for score in scores) for name, value in scores[0].items() if value is not None}
 
 
 @click.command(help=__doc__)
 @click.option("--job", "jobs", type=click.Choice(list(JOBS)), multiple=True, help="Repeatable.  [default: all]")
-@click.option("--mean", "means", type=click.Choice(list(_MEANS)), multiple=True, help="Repeatable.  [default: all]")
+@click.option(
+    "--mean", "means", type=click.Choice([*_MEANS, _POOLED]), multiple=True, help="Repeatable.  [default: all]"
+)
 @click.option("--runs", type=click.IntRange(min=1), default=1, show_default=True)
 @click.option("--learning-rate", type=float, help="One first rate for all weights.")
 @click.option("--out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
@@ -165,7 +227,7 @@ def main(
     for name in jobs or JOBS:
         study = JOBS[name]()
         results[name] = {}
-        for mean in means or _MEANS:
+        for mean in means or [*_MEANS, _POOLED]:
             results[name][mean] = measure(study, mean, runs, learning_rate)
         click.echo(f"{name}: {results[name]}", err=True)
     publish(results, out)
