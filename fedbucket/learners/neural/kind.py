@@ -77,13 +77,15 @@ class NeuralKind(TaskKind):
     def load_with_task(cls, weights: bytes, task: TaskCode, table: Table | None) -> Any:
         """Return the task's module with the weights of a file, in evaluation mode."""
         from fedbucket.learners.neural.generators import keep_generators
+        from fedbucket.learners.neural.script_modes import suspend_script_modes
         from fedbucket.learners.neural.weights import load_into
 
         if not isinstance(task, Path):
             task = {"data": lambda *_: None, **task}  # loading needs only the function "model"
         with keep_generators():
             module = _open_task(task, table, version="").model(seed=0)  # only training checkpoints need a version
-        load_into(module, weights)
+        with suspend_script_modes():
+            load_into(module, weights)
         return module.eval()
 
     @classmethod

@@ -29,6 +29,7 @@ from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.preparation.model_comparison import ModelComparison
 from fedbucket.learners.neural.private_score.site_scorer import SiteScorer
 from fedbucket.learners.neural.round_training import RoundTrainer
+from fedbucket.learners.neural.script_modes import find_default_device
 from fedbucket.learners.neural.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.site_data import SiteData
 from fedbucket.learners.neural.task import Load, Task, load_task, take_first
@@ -192,4 +193,11 @@ class LocalTraining:
         key = (settings.name, agreement.task)
         if key not in self._tasks:
             self._tasks[key] = self._load(task_file(self._folder, agreement.task), settings.table)
-        return self._tasks[key]
+        task = self._tasks[key]
+        default_device = find_default_device()
+        if default_device.type != "cpu" and not task.trains_itself:
+            raise TaskError(
+                f'{task.path}: torch\'s default device is "{default_device}", expected the CPU: remove '
+                "torch.set_default_device(), and set `device` in client.toml instead; nothing was charged"
+            )
+        return task

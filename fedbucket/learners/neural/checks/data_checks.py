@@ -97,12 +97,12 @@ def describe_mismatch(
     tried_inputs = inputs  # the inputs to describe if the model fails
     try:
         with torch.no_grad():
-            output = module(inputs.to(device))
+            output = call_model(module, inputs.to(device))
             extreme_rows = None if all_inputs is None else _find_extreme_rows(all_inputs)
             if extreme_rows is not None:
                 # Provoke any out-of-range index now, because private training would suppress that error.
                 tried_inputs = extreme_rows
-                module(extreme_rows.to(device))
+                call_model(module, extreme_rows.to(device))
     except Exception as error:  # noqa: BLE001 - whatever the task's model raises
         conflict = _describe_input_conflict(tried_inputs.to(device), module)
         return f"{task.path}: {conflict}: {type(error).__name__}: {error}"
@@ -207,7 +207,7 @@ def _describe_input_conflict(inputs: Tensor, module: Module) -> str:
     dtype = _weight_dtype(module)
     try:
         with torch.no_grad():
-            module(inputs.to(dtype))
+            call_model(module, inputs.to(dtype))
     except Exception:  # noqa: BLE001 - converting the dtype does not help, so the cause is something else
         form = f"of shape {tuple(inputs.shape)} in {inputs.dtype}"
         return f"model() does not take the inputs of data(), the first of each pair, {form}"

@@ -10,6 +10,8 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from fedbucket.learners.neural.script_modes import default_to_device_of
+
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
@@ -248,7 +250,9 @@ def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[s
         return (inputs,), {}
 
     forward = getattr(module.forward, "__func__", module.forward)  # unbound, so that the cache keeps no model alive
-    names, positional_count, takes_kwargs = _read_signature(forward)
+    is_replaced = "forward" in vars(module)  # such a function may refer to the model, so it is not cached
+    read_signature = _read_signature.__wrapped__ if is_replaced else _read_signature
+    names, positional_count, takes_kwargs = read_signature(forward)
     if isinstance(inputs, Mapping):
         all_keys_are_parameters = inputs.keys() <= names
         takes_whole_dict = positional_count == 1 and names.isdisjoint(inputs)  # as in forward(batch, **kwargs)
@@ -263,7 +267,8 @@ def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[s
 def call_model(module: Module, inputs: Any) -> Any:
     """Return a model's output for a batch of inputs."""
     args, kwargs = call_arguments(module, inputs)
-    return module(*args, **kwargs)
+    with default_to_device_of(module.parameters()):
+        return module(*args, **kwargs)
 
 
 @lru_cache(maxsize=32)
