@@ -95,6 +95,12 @@ def describe_numpy_and_python() -> object:
     return random.getstate(), words.tobytes(), tuple(position)
 
 
+def describe_torch() -> object:
+    """Return a value that changes whenever a global generator of torch draws, on the CPU or on a GPU."""
+    gpu_states = torch.cuda.get_rng_state_all() if _uses_gpu() else []
+    return [state.numpy().tobytes() for state in (torch.get_rng_state(), *gpu_states)]
+
+
 def _seed_generator(generator: Any, key: bytes) -> None:
     if isinstance(generator, torch.Generator):
         _seed_torch(generator, key)

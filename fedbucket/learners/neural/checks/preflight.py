@@ -52,6 +52,7 @@ from fedbucket.learners.neural.data.collation import (
 from fedbucket.learners.neural.data.layouts import MAX_REFUSED_LAYOUTS, list_layouts, rank_layouts
 from fedbucket.learners.neural.data.object_graph import has_only_tensors
 from fedbucket.learners.neural.data.structures import describe_layout, list_tensors, ungroup_rows
+from fedbucket.learners.neural.devices import has_float64
 from fedbucket.learners.neural.frozen_weights import list_frozen, watch_frozen
 from fedbucket.learners.neural.keras_models import list_keras_notes
 from fedbucket.learners.neural.loss_state import restores_loss
@@ -71,8 +72,6 @@ from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedMode
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.visible import escape_invisible
 
-# Apple's GPU. Training itself refuses example-level privacy there, so the checks of single rows' gradients skip it.
-_DEVICE_WITHOUT_EXAMPLE_DP = "mps"
 _SAMPLED_ROWS = 32  # spread evenly over the data
 _REORDERED_ROWS = 4  # how many of the sampled rows are also tried in reverse order
 # With more distinct shapes than this among the sampled rows, a note suggests padding. The second limit is for a task
@@ -81,10 +80,11 @@ _MAX_SHAPES = 4
 _MAX_COLLATED_SHAPES = 24
 _NO_GRADIENT = 1e-6  # a sum of gradients, each clipped to 1, counts as 0 below this L2 norm
 _CLEAR_GRADIENT = 1000 * _NO_GRADIENT  # above this L2 norm, a batch's gradient is not just rounding error
-# Matches torch's errors for a wrong dtype or shape.
+# Matches torch's errors for a wrong dtype, shape or device.
 _MISMATCH = re.compile(
     r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels"
     r"|the same as input size|different to the input size|to match target batch_size|1D target tensor expected"
+    r"|on the same device|on MPS device|expected on mps"
 )
 _NON_FINITE_ADVICE = f"look for NaN in the data, {INVALID_VALUES}"
 
@@ -126,7 +126,7 @@ def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings,
     Run this before the model sees any real row. A real row could set a global variable once, after which the order no
     longer matters and the check would pass.
     """
-    if settings.guarantee is None or settings.guarantee.unit != "example" or device == _DEVICE_WITHOUT_EXAMPLE_DP:
+    if settings.guarantee is None or settings.guarantee.unit != "example" or not has_float64(device):
         return
     if _depends_on_order(next(_list_trials(task, dataset, settings, device))):
         raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
@@ -144,7 +144,7 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
     if settings.guarantee.unit != "example":
         _check_finite_loss(task, module, sample, client.device)
         return []
-    if client.device == _DEVICE_WITHOUT_EXAMPLE_DP:
+    if not has_float64(client.device):  # training itself refuses example-level privacy there
         return []
 
     with explaining_shapes(), task.blamed("training"):
@@ -234,7 +234,7 @@ def _list_trials(task: Task, dataset: Dataset[Any], settings: FederationSettings
     def make_trial(row: Row) -> _Trial:
         return _Trial(task, device, settings.sha256, describe_layout(row), settings, row)
 
-    if not settings.protects_examples or device == _DEVICE_WITHOUT_EXAMPLE_DP:  # any odd example then stops training
+    if not settings.protects_examples or not has_float64(device):  # any odd example then stops training
         _, first_row = next(list_layouts(task, dataset, device))
         return iter([make_trial(first_row)])
 
@@ -284,7 +284,7 @@ def _check_on_synthetic_row(trial: _Trial) -> tuple[str, ...]:
     inputs, targets = map(ungroup_rows, trial.synthetic_row)
     row = Batch(inputs, targets, rows=1)
     is_per_example = guarantee is not None and guarantee.unit == "example"
-    if is_per_example and trial.device != _DEVICE_WITHOUT_EXAMPLE_DP:
+    if is_per_example and has_float64(trial.device):
         notes += check_loss(task, general, trial.synthetic_row, trial.settings)
         with explaining_shapes(), task.blamed("training"):
             error_of_every_row = PathChooser(general, own_model).find_constant_error(trial.synthetic_row)

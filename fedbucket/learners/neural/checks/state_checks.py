@@ -6,7 +6,7 @@ use a `GeneralPath`, which runs the model on one example at a time and resets th
 
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from itertools import accumulate
 from typing import Any
@@ -17,6 +17,7 @@ from torch.nn import Module
 
 from fedbucket.learners.neural.checks.library_code import is_library_code
 from fedbucket.learners.neural.data.structures import call_model
+from fedbucket.learners.neural.devices import disable_tf32
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
 from fedbucket.learners.neural.privacy.batch_norm import lacks_statistics
@@ -55,7 +56,9 @@ def sketch_gradients(general: GeneralPath, rows: Sequence[Row], weights: Mapping
         general.replace_weights(weights)
         return _sketch(general, inputs, targets, frees_early)
 
-    with keep_generators(), warnings.catch_warnings(action="ignore"):
+    # A GPU adds in a varying order. TF32 rounds to 10 bits, which would amplify that beyond the tolerance.
+    is_on_gpu = not all(weight.is_cpu for weight in general.model.parameters())
+    with keep_generators(), warnings.catch_warnings(action="ignore"), disable_tf32() if is_on_gpu else nullcontext():
         return [general.run(sketch, row, _SEED_KEY) for row in rows]
 
 
