@@ -13,11 +13,12 @@ from fedbucket.learners.neural.baselines.rivals import train_rival
 from fedbucket.learners.neural.metrics.all_scores import score_best_constant, score_module
 from fedbucket.learners.neural.metrics.example_loss import with_loss_per_example
 from fedbucket.learners.neural.metrics.held_out import measure_held_out
+from fedbucket.learners.neural.metrics.omissions import collect_omissions
 from fedbucket.learners.neural.personalization.adaptation import OUT_OF_TIME, adapt_module, warn_of_no_personalization
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import add_tied_names, load_into
 from fedbucket.learners.results.baseline_checks import describe_failure, warn_of_failure, warn_of_time_limit
-from fedbucket.learners.results.scores import Scores, gains, has_known_direction, warn_of_shape_groups
+from fedbucket.learners.results.scores import CONSTANT_LOSS, Scores, gains, has_known_direction, warn_of_shape_groups
 from fedbucket.learners.results.site_fit import merge_own_notices, warn_of_better_local_model
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
@@ -50,7 +51,11 @@ def evaluate_joining(
     task = with_loss_per_example(task, held_out)
     module = task.model(seed=0)
     load_into(module, add_tied_names(module, model))
-    federated = score_module(task, module, held_out, device)
+    with collect_omissions() as omissions:
+        federated = score_module(task, module, held_out, device)
+    notices += [notice for notice in omissions if notice not in notices]
+    if task.has_own_metrics:  # an undefined metric must not leave a measure of its name in its place
+        measures = {name: value for name, value in measures.items() if name in {*federated.metrics, CONSTANT_LOSS}}
     if "loss" not in measures:  # it is withheld
         federated.metrics.pop("loss", None)
     measures |= federated.metrics

@@ -14,6 +14,7 @@ from fedbucket.learners.neural.held_generators import find_generators, list_task
 from fedbucket.learners.neural.metrics.all_scores import add_mask_loss
 from fedbucket.learners.neural.metrics.evaluation import predict_groups
 from fedbucket.learners.neural.metrics.masks import predicts_masks
+from fedbucket.learners.neural.metrics.omissions import collect_omissions
 from fedbucket.learners.neural.metrics.shape_groups import measure_groups
 from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
@@ -81,7 +82,12 @@ def _measure(task: Task, module: Module, held_out: Dataset[Any], client: ClientS
     else:
         metrics = evaluate(task, module, held_out, client.device)
     if "accuracy" in metrics and predicts_masks(task, module, held_out, client.device):
-        extended = {PIXEL_ACCURACY: metrics["accuracy"]} | add_mask_loss(metrics, task, module, held_out, client.device)
+        with collect_omissions() as omissions:
+            with_loss = add_mask_loss(metrics, task, module, held_out, client.device)
+        if is_first and "loss" not in with_loss:
+            for notice in omissions:
+                log.warning("%s: %s", client.id, notice)
+        extended = {PIXEL_ACCURACY: metrics["accuracy"]} | with_loss
         if len(extended) <= MAX_METRICS:  # the coordinator accepts no more
             return extended
     return metrics

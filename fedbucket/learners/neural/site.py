@@ -4,8 +4,8 @@
 """
 
 import logging
-from collections.abc import Sequence, Sized
-from contextlib import suppress
+from collections.abc import Iterator, Sequence, Sized
+from contextlib import contextmanager, suppress
 from math import inf, nan
 from typing import TYPE_CHECKING, Any, Self, cast
 
@@ -36,6 +36,7 @@ from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.metrics.all_scores import score_constant, score_task
 from fedbucket.learners.neural.metrics.constant import is_language_model
 from fedbucket.learners.neural.metrics.evaluation import evaluate_checked, predict_groups
+from fedbucket.learners.neural.metrics.omissions import collect_omissions
 from fedbucket.learners.neural.metrics.scoring import score_output
 from fedbucket.learners.neural.model_building import bind_base
 from fedbucket.learners.neural.personalization.adaptation import find_persons, personalize_module
@@ -62,7 +63,7 @@ from fedbucket.wording import capitalize_first
 if TYPE_CHECKING:
     from fedbucket.learners.neural.kind import NeuralKind
 
-log = logging.getLogger(__name__)  # a name of earlier releases
+log = logging.getLogger(__name__)
 
 
 class NeuralSite(Site[Module]):
@@ -72,6 +73,7 @@ class NeuralSite(Site[Module]):
         super().__init__(kind.settings, access)
         self._kind = kind
         self._device = access.client.device
+        self._reported_omissions: set[str] = set()
         self._training = LocalTraining(
             access.client,
             access.folder,
@@ -130,7 +132,7 @@ class NeuralSite(Site[Module]):
     def check_test_set(self, test: str) -> None:
         # Skip a task's own metrics, because they may be undefined for an untrained model.
         evaluate = predict_groups if self._task.has_own_metrics else evaluate_checked
-        evaluate(self._task, self._kind.open_module(), self._test_set(test), "cpu")
+        evaluate(self._task, self._kind.open_module(), self._test_set(test), self._device)
 
     def find_row_dependence(self) -> Notice | None:
         notice = find_dependence(self._task, self.source)
@@ -171,7 +173,21 @@ class NeuralSite(Site[Module]):
         rows = self._evaluation_rows(test)
         if rows is None:
             return None
-        return score_task(self._task, model, rows, self._device)
+        with self._naming_omissions():
+            return score_task(self._task, model, rows, self._device)
+
+    @contextmanager
+    def _naming_omissions(self) -> Iterator[None]:
+        """Report each figure that the block could not compute, unless this site has done so before."""
+        with collect_omissions() as omissions:
+            yield
+        for notice in omissions:
+            if notice.sentence not in self._reported_omissions:
+                self._reported_omissions.add(notice.sentence)
+                self._report_omission(notice)
+
+    def _report_omission(self, notice: Notice) -> None:
+        log.warning("%s: %s", self.id, notice)
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
         """Score a table model by the task's metrics, after converting its outputs to the network's scale."""
@@ -194,7 +210,7 @@ class NeuralSite(Site[Module]):
         return score_output(self._task, dataset, scaled)
 
     def measure(self, model: Module, test: str) -> Metrics:
-        metrics, is_finite = evaluate_checked(self._task, model, self._test_set(test), "cpu")
+        metrics, is_finite = evaluate_checked(self._task, model, self._test_set(test), self._device)
         if not is_finite:  # the model has diverged
             return dict.fromkeys(metrics, nan)
         return metrics
@@ -204,12 +220,13 @@ class NeuralSite(Site[Module]):
         if rows is None:
             return None
         module = self._kind.open_module()
-        if is_language_model(self._task, module, rows):
+        if is_language_model(self._task, module, rows, self._device):
             return None
         fitted_rows = rows
         if self._kind.settings.table is not None:  # as for every other table model
             fitted_rows = ConcatDataset([site._training_rows() for site in (self, *others)])
-        return score_constant(self._task, module, fitted_rows, rows)
+        with self._naming_omissions():
+            return score_constant(self._task, module, fitted_rows, rows, self._device)
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None

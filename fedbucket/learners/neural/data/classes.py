@@ -68,15 +68,15 @@ def predicts_tokens(module: Module, scores: Tensor) -> bool:
 
 
 def sum_cross_entropies(scores: Tensor, labels: Tensor) -> Tensor:
-    """Return each row's cross entropy, summed over its labels that are not `IGNORED`: shape (n,), float64."""
+    """Return each row's summed cross entropy, without `IGNORED` labels: shape (n,), float64, on the CPU."""
     losses = functional.cross_entropy(scores.float(), labels.long(), reduction="none")
-    return losses.reshape(len(labels), -1).sum(dim=1).double()
+    return losses.reshape(len(labels), -1).sum(dim=1).cpu().double()
 
 
 def tally_rows(scores: Tensor, labels: Tensor) -> Tensor:
-    """Count each row's correctly predicted labels, and its labels that are not `IGNORED`: shape (n, 2), float64."""
+    """Count each row's correct labels, and its labels that are not `IGNORED`: shape (n, 2), float64, on the CPU."""
     is_finite = scores.isfinite().all(dim=1)  # for NaN, argmax would give the first class
     is_correct = (scores.argmax(dim=1) == labels) & is_finite
     correct = is_correct.reshape(len(labels), -1).sum(dim=1)
     counted = (labels != IGNORED).reshape(len(labels), -1).sum(dim=1)
-    return torch.stack([correct, counted], dim=1).double()
+    return torch.stack([correct, counted], dim=1).cpu().double()

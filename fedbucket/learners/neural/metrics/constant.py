@@ -6,6 +6,7 @@ only a few values.
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -28,10 +29,11 @@ from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.metrics.constant_values import average_values, choose_value_shapes, share_classes
 from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.measures import Constant, align_labels, align_tokens
+from fedbucket.learners.neural.metrics.omissions import record_omission
 from fedbucket.learners.neural.metrics.risks import find_scores, with_scores
 from fedbucket.learners.neural.metrics.scored_batches import load_scored_batches
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.results.scores import Answer
+from fedbucket.learners.results.scores import CONSTANT_LOSS, Answer
 from fedbucket.protocol.errors import TaskError
 
 _BATCH_SIZE = 1024
@@ -53,6 +55,7 @@ def fit_constant(
 
     With `keeps_shares`, a classifier's constant is each class's share under any loss, so it picks the majority class.
     """
+    task = replace(task, device=device)
     batch, output = next(run_batches(task, module, dataset, device))
     output = to_device(output, "cpu")
     if align_tokens(module, batch, output) is not None:  # the tokens' shares in a few texts would fit only those texts
@@ -106,7 +109,7 @@ def _fit_values(task: Task, outputs: Sequence[Any], targets: Sequence[Any]) -> C
         values: Tensor | None = _guess_scale(starts, list_tensors(outputs[0]), targets)
     else:
         mean_loss = partial(_compute_mean_loss, task, shapes, outputs, targets)
-        values = minimise(mean_loss, min(starts, key=lambda start: mean_loss(start).item()))
+        values = _find_lowest(mean_loss, starts)
     if values is None:
         return None
 
@@ -117,9 +120,9 @@ def _fit_values(task: Task, outputs: Sequence[Any], targets: Sequence[Any]) -> C
     return predict
 
 
-def is_language_model(task: Task, module: Module, dataset: Dataset[Any]) -> bool:
+def is_language_model(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu") -> bool:
     """Return whether a model predicts tokens, and so has no constant baseline."""
-    batch, output = next(run_batches(task, module, dataset, "cpu"))
+    batch, output = next(run_batches(task, module, dataset, device))
     return align_tokens(module, batch, output) is not None
 
 
@@ -166,9 +169,10 @@ def _fit_classes(
     normalise = partial(torch.softmax if are_probabilities else torch.log_softmax, dim=0)
     logits = shares.clamp(min=_MIN_SHARE).log()
     if mean_loss is not None and not is_pooled:
-        best_logits = minimise(lambda trial: mean_loss(normalise(trial)), logits)
-        if best_logits is not None:
-            logits = best_logits
+        best_logits = _find_lowest(lambda trial: mean_loss(normalise(trial)), [logits])
+        if best_logits is None:
+            return None
+        logits = best_logits
     values = normalise(logits)
 
     def predict(output: Any, batch_targets: Any) -> Any:
@@ -211,16 +215,31 @@ def _repeat(values: Tensor, shapes: Sequence[Size], output: Any, rows: int) -> A
 def _compute_mean_loss(
     task: Task, shapes: Sequence[Size], outputs: Sequence[Any], targets: Sequence[Any], values: Tensor
 ) -> Tensor:
-    """Return the mean loss of a constant; infinity if the loss does not accept it."""
+    """Return the mean loss of a constant; raises TaskError if the loss does not accept it."""
     sums = []
     for output, batch in zip(outputs, targets, strict=True):
         rows = count_rows(batch)
+        sums.append(task.loss(_repeat(values, shapes, output, rows), batch).sum().cpu() * rows)
+    return torch.stack(sums).sum() / sum(map(count_rows, targets))
+
+
+def _find_lowest(mean_loss: Callable[[Tensor], Tensor], starts: Sequence[Tensor]) -> Tensor | None:
+    """Return the values with the lowest loss, from the best start. If there are none, record why, and return None."""
+    reason: object = "No constant prediction was found that minimises the loss."
+
+    def try_loss(values: Tensor) -> Tensor:
+        nonlocal reason
         try:
-            sums.append(task.loss(_repeat(values, shapes, output, rows), batch).sum() * rows)
-        except TaskError:
+            loss = mean_loss(values)
+        except TaskError as error:  # a loss may accept only some values
+            reason = error
             return torch.tensor(math.inf)
-    mean = torch.stack(sums).sum() / sum(map(count_rows, targets))
-    return mean if mean.isfinite() else torch.tensor(math.inf)
+        return loss if loss.isfinite() else torch.tensor(math.inf)
+
+    best_values = minimise(try_loss, min(starts, key=lambda start: try_loss(start).item()))
+    if best_values is None:
+        record_omission(CONSTANT_LOSS, reason)
+    return best_values
 
 
 @torch.enable_grad()

@@ -125,7 +125,7 @@ def _predict_batches(task: Task, module: Module, dataset: Dataset[Any], device: 
         # batch of a different size tells the two apart. That batch is left out of the result.
         probe, probe_output = _run_other_size(task, module, dataset, device, sizes[0])
         outputs.append(probe_output)
-        targets.append(probe.targets)
+        targets.append(to_device(probe.targets, "cpu"))
         sizes.append(probe.rows)
 
     with task.blamed("evaluation"):
@@ -176,7 +176,7 @@ def tally_split(
         if has_tokens or (isinstance(output, Mapping) and output.get("loss") is not None):
             # The model's own loss is one number for the whole batch, but the tally needs one per row.
             columns.append(sum_cross_entropies(scores, labels)[:, None])
-        rows.append(torch.cat(columns, dim=1).cpu())
+        rows.append(torch.cat(columns, dim=1))
         has_finite_output = has_finite_output or bool(scores.isfinite().any())
     return MetricCounts(torch.cat(rows), has_finite_output, has_tokens)
 

@@ -14,6 +14,7 @@ from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.example_loss import with_loss_per_example
 from fedbucket.learners.neural.metrics.masks import predicts_masks
 from fedbucket.learners.neural.metrics.measures import compute_measures, total_batches, warn_of_event_count
+from fedbucket.learners.neural.metrics.omissions import collect_omissions
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import add_tied_names, load_into
 from fedbucket.learners.results.scores import (
@@ -87,7 +88,7 @@ def require_suitable_loss(task: Task, module: Module, held_out: Dataset[Any], de
 
 def measure_module(task: Task, module: Module, held_out: Dataset[Any], device: str) -> tuple[Metrics, list[Notice]]:
     """Return a module's measures and warnings. The task must come from `with_loss_per_example`."""
-    with keep_generators():
+    with keep_generators(), collect_omissions() as omissions:
         totals = total_batches(task, module, held_out, device)
         constant = fit_constant(task, module, held_out, device)
         constant_measures = (
@@ -97,7 +98,7 @@ def measure_module(task: Task, module: Module, held_out: Dataset[Any], device: s
     measures = compute_measures(totals)
     if "loss" in constant_measures:
         measures[CONSTANT_LOSS] = constant_measures["loss"]
-    notices = warn_of_event_count(totals)
+    notices = warn_of_event_count(totals) + omissions
     if "loss" not in measures:
         notices.append(_NO_LOSS)
     elif measures["loss"] == 0 and measures.get(CONSTANT_LOSS) == 0:

@@ -11,6 +11,7 @@ from torch import Tensor
 from fedbucket.learners.evaluation.table_metrics import auc
 from fedbucket.learners.neural.data.classes import IGNORED
 from fedbucket.learners.neural.metrics.calibration import is_clearly_off, warn_of_risks
+from fedbucket.learners.neural.metrics.omissions import record_omission
 from fedbucket.learners.neural.metrics.risks import find_risk_scale, find_scores, with_scores
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.results.scores import RATIO, name_label_metric
@@ -56,7 +57,8 @@ def _judges_each_output(task: Task, output: Any, targets: Tensor) -> bool:
     trials = [with_scores(output, torch.full_like(find_scores(output), value)) for value in (0.25, 0.75)]
     try:
         low, high = (task.loss(trial, torch.ones_like(targets)).item() for trial in trials)
-    except TaskError:
+    except TaskError as error:
+        record_omission("the labels' auc", error)
         return False
     return high < low and not math.isclose(low, high, rel_tol=1e-3)
 

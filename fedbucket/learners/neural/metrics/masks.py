@@ -9,7 +9,7 @@ from torch.utils.data import Dataset, Subset
 
 from fedbucket.learners.neural.data.classes import IGNORED
 from fedbucket.learners.neural.data.collation import collate_examples
-from fedbucket.learners.neural.data.structures import list_tensors
+from fedbucket.learners.neural.data.structures import list_tensors, to_device
 from fedbucket.learners.neural.metrics.evaluation import has_integer_inputs, run_batches
 from fedbucket.learners.neural.metrics.labels import MAX_LABELS
 from fedbucket.learners.neural.metrics.risks import find_scores
@@ -23,7 +23,7 @@ def predicts_masks(task: Task, module: Module, dataset: Dataset[Any], device: st
     """Return whether a model labels each pixel, voxel or sample of a signal. The first example decides."""
     with task.blamed("evaluation"):
         (example,) = collate_examples(task, [dataset[0]])
-    candidates = [tensor for tensor in list_tensors(example.targets) if _may_be_mask(tensor)]
+    candidates = [tensor for tensor in list_tensors(to_device(example.targets, "cpu")) if _may_be_mask(tensor)]
     if not candidates:
         return False
     _, output = next(run_batches(task, module, Subset(dataset, [0]), device))

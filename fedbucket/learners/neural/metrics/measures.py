@@ -8,7 +8,7 @@ guarantee covers them.
 
 import math
 from collections.abc import Callable, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import torch
@@ -38,11 +38,12 @@ from fedbucket.learners.neural.metrics.calibration import (
 )
 from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.labels import Labels, measure_labels, read_labels, warn_of_label_counts
+from fedbucket.learners.neural.metrics.omissions import record_omission
 from fedbucket.learners.neural.metrics.regression import ErrorSums, measure_errors, sum_errors
 from fedbucket.learners.neural.metrics.risks import find_risk_scale, rank_by_risk, select_risk_outputs
 from fedbucket.learners.neural.metrics.scoring import assign_jackknife_groups
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.results.scores import PERPLEXITY, RATIO, Scores
+from fedbucket.learners.results.scores import CONSTANT_LOSS, PERPLEXITY, RATIO, Scores
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -85,6 +86,7 @@ def total_batches(
     task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu", constant: Constant | None = None
 ) -> list[BatchTotals]:
     """Run the model on all examples, and return each batch's totals. A `constant` replaces the model's outputs."""
+    task = replace(task, device=device)
     totals = []
     scale = None
     if task.has_batch_loss:  # such a loss depends on which rows share a batch, and files are often sorted
@@ -95,22 +97,22 @@ def total_batches(
         if constant is not None:
             output = constant(output, batch.targets)
         labels = _count_labels(module, batch, output)
-        if labels is not None and _are_embeddings(task, device_output, to_device(batch.targets, device)):
-            loss = _compute_loss(task, output, batch.targets, device, may_fail=constant is not None)
+        if labels is not None and _are_embeddings(task, device_output, batch.targets):
+            loss = _compute_loss(task, output, batch.targets, is_constant=constant is not None)
             totals.append(BatchTotals(loss * batch.rows, batch.rows, labels=None))
             continue
         terms = count_rows(batch.targets) or batch.rows
         if labels is not None and not task.has_own_loss:
             terms = int(labels[1])
-        loss = _compute_loss(task, output, batch.targets, device, may_fail=constant is not None) * terms if terms else 0
-        if math.isnan(loss) and _lacks_terms(task, device_output, to_device(batch.targets, device)):
+        loss = _compute_loss(task, output, batch.targets, is_constant=constant is not None) * terms if terms else 0
+        if math.isnan(loss) and _lacks_terms(task, device_output, batch.targets):
             loss = terms = 0
         tokens = align_tokens(module, batch, output)
         if tokens is not None:
             totals.append(BatchTotals(loss, terms, labels, token_loss=float(sum_cross_entropies(*tokens).sum())))
             continue
 
-        errors = sum_errors(task, to_device(output, device), to_device(batch.targets, device))
+        errors = sum_errors(task, output, batch.targets)
         risk_outputs = select_risk_outputs(output, batch.targets)
         if risk_outputs is None:
             totals.append(_total_without_risks(task, output, batch.targets, BatchTotals(loss, terms, labels), errors))
@@ -152,14 +154,15 @@ def _lacks_terms(task: Task, output: Any, targets: Any) -> bool:
     return task.has_batch_loss and has_no_terms(task.loss, torch.tensor(math.nan), output, targets)
 
 
-def _compute_loss(task: Task, output: Any, targets: Any, device: str, *, may_fail: bool) -> float:
+def _compute_loss(task: Task, output: Any, targets: Any, *, is_constant: bool) -> float:
     try:
         with torch.no_grad():
-            return task.loss(to_device(output, device), to_device(targets, device)).item()
-    except TaskError:
-        if may_fail:
-            return math.nan
-        raise
+            return task.loss(output, targets).item()
+    except TaskError as error:
+        if not is_constant:
+            raise
+        record_omission(CONSTANT_LOSS, error)
+        return math.nan
 
 
 def align_labels(output: Any, targets: Any, predicts_next: bool = False) -> tuple[Tensor, Tensor] | None:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from fedbucket.learners.neural.metrics.omissions import record_omission
 from fedbucket.learners.neural.metrics.risks import find_scores, with_scores
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
@@ -54,7 +55,9 @@ def find_regressed(task: Task, output: Any, targets: Any) -> Tensor | None:
             doubled_loss = task.loss(with_scores(output, 2 * perfect), targets)
             shifted_loss = task.loss(with_scores(output, shifted), targets)
             (slopes,) = torch.autograd.grad(shifted_loss, shifted)
-    except (TaskError, RuntimeError):  # a loss need not accept these values
+    except (TaskError, RuntimeError) as error:  # a loss need not accept these values
+        if ((perfect != 0) & (perfect != 1)).any():  # outcomes would get neither
+            record_omission("r2 and mae", error)
         return None
 
     is_compared = slopes.nan_to_num() != 0

@@ -12,7 +12,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from fedbucket.learners.neural.metrics.omissions import record_omission
 from fedbucket.learners.neural.task import Task
+from fedbucket.learners.results.scores import RATIO
 from fedbucket.protocol.errors import TaskError
 
 _TRIAL_RISKS = (0.1, 0.6)
@@ -82,13 +84,20 @@ def rank_by_risk(outputs: Tensor) -> Tensor:
 def find_risk_scale(task: Task, output: Any, targets: Tensor) -> RiskScale | None:
     """Return the scale of a risk model's outputs; None if its loss estimates no probability, as a hinge loss."""
     outputs_per_target = find_scores(output).numel() // targets.numel()
-    for scale in _SCALES[outputs_per_target]:
+    scales = _SCALES[outputs_per_target]
+    failures: list[object] = []
+    for scale in scales:
         try:
             low, high = (_compare_slopes(task, scale, output, targets, risk) for risk in _TRIAL_RISKS)
-        except (TaskError, RuntimeError):  # a loss may reject a value of another scale
+        except (TaskError, RuntimeError) as error:  # a loss may reject a value of another scale
+            failures.append(error)
             continue
         if 0 < low < math.inf and math.isclose(low, high, rel_tol=_TOLERANCE):
             return scale
+        if math.isnan(low):
+            failures.append("The loss has no slope on a batch with one outcome, so the outputs' scale is unknown.")
+    if len(failures) == len(scales):
+        record_omission(f"{RATIO}, nor test the calibration", failures[0])
     return None
 
 

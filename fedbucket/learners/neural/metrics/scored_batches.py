@@ -8,16 +8,33 @@ from torch import Size, Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from fedbucket.learners.neural.data.collation import Batch, collate_examples, load_batches
-from fedbucket.learners.neural.data.structures import count_rows, describe_layout, join_rows, list_leaves, list_tensors
+from fedbucket.learners.neural.data.structures import (
+    count_rows,
+    describe_layout,
+    join_rows,
+    list_leaves,
+    list_tensors,
+    to_device,
+)
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
 
 def load_scored_batches(task: Task, dataset: Dataset[Any], batch_size: int) -> Iterable[list[Batch]]:
-    """Return `load_batches`, but with one part per example where collate() cannot stack scans, or would pad them."""
-    if not task.has_own_collate:
-        return load_batches(task, dataset, batch_size=batch_size)
-    return DataLoader(dataset, batch_size, collate_fn=partial(_collate_scored, task))
+    """Return `load_batches`, but with one part per example where collate() cannot stack scans, or would pad them.
+
+    The targets are on the CPU, where the measures are computed.
+    """
+    batches: Iterable[list[Batch]]
+    if task.has_own_collate:
+        batches = DataLoader(dataset, batch_size, collate_fn=partial(_collate_scored, task))
+    else:
+        batches = load_batches(task, dataset, batch_size=batch_size)
+    return map(_move_targets_to_cpu, batches)
+
+
+def _move_targets_to_cpu(parts: list[Batch]) -> list[Batch]:
+    return [part._replace(targets=to_device(part.targets, "cpu")) for part in parts]
 
 
 def _collate_scored(task: Task, examples: Sequence[Any]) -> list[Batch]:

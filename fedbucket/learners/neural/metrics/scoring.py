@@ -17,7 +17,7 @@ from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.data.classes import IGNORED
 from fedbucket.learners.neural.data.collation import load_batches
-from fedbucket.learners.neural.data.structures import count_rows, join_rows
+from fedbucket.learners.neural.data.structures import count_rows, join_rows, to_device
 from fedbucket.learners.neural.metrics.evaluation import (
     MetricCounts,
     metrics_of_tally,
@@ -25,6 +25,7 @@ from fedbucket.learners.neural.metrics.evaluation import (
     run_batches,
     tally_split,
 )
+from fedbucket.learners.neural.metrics.omissions import record_omission
 from fedbucket.learners.neural.metrics.shape_groups import (
     Predicted,
     average_groups,
@@ -56,18 +57,18 @@ def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
 
 
 def score_replaced_output(
-    task: Task, module: Module, dataset: Dataset[Any], constant: Callable[[Any, Any], Any]
+    task: Task, module: Module, dataset: Dataset[Any], constant: Callable[[Any, Any], Any], device: str = "cpu"
 ) -> Scores:
     """Return the scores of constant(output, targets), which replaces the module's output."""
     if task.has_own_metrics:
         groups = []
-        for group in predict_groups(task, module, dataset, "cpu"):
+        for group in predict_groups(task, module, dataset, device):
             groups.append(group._replace(output=replace_scalars_with_nan(constant(group.output, group.targets))))
         return _score_with_own_metrics(task, dataset, groups)
-    batch, output = next(run_batches(task, module, dataset, "cpu"))
-    scores, _ = task.align_classes(constant(output, batch.targets), batch.targets)
+    batch, output = next(run_batches(task, module, dataset, device))
+    scores, _ = task.align_classes(constant(to_device(output, "cpu"), batch.targets), batch.targets)
     by_position = scores.movedim(1, -1).flatten(end_dim=-2)
-    return _score_tally(task, dataset, tally_split(task, module, dataset, "cpu", constant=by_position[0]))
+    return _score_tally(task, dataset, tally_split(task, module, dataset, device, constant=by_position[0]))
 
 
 def _join_targets(task: Task, dataset: Dataset[Any]) -> Any:
@@ -150,8 +151,9 @@ def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], 
             for group in range(group_count):
                 is_kept = row_groups != group
                 replicates.append(_drop_non_finite(measure(is_kept)))
-    except TaskError:
-        replicates = []  # the metrics then have no interval
+    except TaskError as error:
+        record_omission("the confidence intervals of your metrics", error)
+        replicates = []
     return Scores(rows=example_count, metrics=metrics, partial=tuple(replicates))
 
 

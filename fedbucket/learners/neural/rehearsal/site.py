@@ -19,6 +19,7 @@ from fedbucket.learners.neural.metrics.all_scores import score_best_constant, sc
 from fedbucket.learners.neural.metrics.example_loss import with_loss_per_example
 from fedbucket.learners.neural.metrics.held_out import measure_module
 from fedbucket.learners.neural.metrics.measures import (
+    BatchTotals,
     compute_measures,
     total_batches,
     warn_of_event_count,
@@ -55,9 +56,9 @@ class RehearsalKind(NeuralKind):
         """The task for all work on batches of several examples."""
         return with_loss_per_example(self._script_task, self._read_first_site())
 
-    def check_task(self) -> None:
+    def check_task(self, device: str = "cpu") -> None:
         """Raise TaskError if the model or the loss fails the study's checks on synthetic examples."""
-        check_task(self._script_task, self._read_first_site(), self.settings, "cpu")
+        check_task(self._script_task, self._read_first_site(), self.settings, device)
 
     def _read_first_site(self) -> Dataset[Any]:
         examples = self._script_task.data(self.settings.roster[0], "train")
@@ -94,15 +95,16 @@ class RehearsalSite(NeuralSite):
     def list_run_notices(self, model: Module, test: str | None) -> list[Notice]:
         notices = list(self._notices)
         if test is not None:
-            notices += warn_of_event_count(total_batches(self._batch_task, model, self._test_set(test)))
+            notices += warn_of_event_count(self._total_test_set(model, test))
         return notices
 
     def list_held_out_notices(self, model: Module) -> list[Notice]:
         own_rows = self._evaluation_rows(test=None)
         if own_rows is None:
             return []
-        _, notices = measure_module(self._batch_task, model, own_rows, "cpu")
-        return notices + self._personalization_notices
+        _, notices = measure_module(self._batch_task, model, own_rows, self._device)
+        new_notices = [notice for notice in notices if notice.sentence not in self._reported_omissions]
+        return new_notices + self._personalization_notices
 
     @property
     def compares_personalized(self) -> bool:
@@ -118,12 +120,12 @@ class RehearsalSite(NeuralSite):
         return personalized, module
 
     def check_test_set(self, test: str) -> None:
-        totals = total_batches(self._batch_task, self._kind.open_module(), self._test_set(test))
+        totals = self._total_test_set(self._kind.open_module(), test)
         if "loss" not in compute_measures(totals):
             raise TaskError("the initial model's loss is not finite: look for NaN in these examples")
 
     def measure(self, model: Module, test: str) -> Metrics:
-        measures = compute_measures(total_batches(self._batch_task, model, self._test_set(test)))
+        measures = compute_measures(self._total_test_set(model, test))
         measures = drop_label_metrics(measures)
         measures.setdefault("loss", math.nan)  # marks a model that has diverged
         if self._task.has_own_metrics:
@@ -134,13 +136,21 @@ class RehearsalSite(NeuralSite):
         rows = self._evaluation_rows(test)
         if rows is None:
             return None
-        return score_module(self._batch_task, model, rows)
+        with self._naming_omissions():
+            return score_module(self._batch_task, model, rows, self._device)
 
     def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
         rows = self._evaluation_rows(test)
         if rows is None:
             return None
-        return score_best_constant(self._batch_task, self._kind.open_module(), rows)
+        with self._naming_omissions():
+            return score_best_constant(self._batch_task, self._kind.open_module(), rows, self._device)
+
+    def _report_omission(self, notice: Notice) -> None:
+        self._notices.append(notice)
+
+    def _total_test_set(self, model: Module, test: str) -> list[BatchTotals]:
+        return total_batches(self._batch_task, model, self._test_set(test), self._device)
 
     def fit_rival(
         self,
