@@ -114,14 +114,19 @@ def _list_variables(function: FunctionType) -> list[Any]:
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable has no value yet
             variables.append(cell.cell_contents)
-    is_library = function.__code__.co_filename.startswith(_LIBRARY_FOLDERS)
-    if is_library or str(function.__module__).startswith("fedbucket."):
+    if is_installed(function):
         return variables
     names = _list_names(function.__code__)
     named = [function.__globals__.get(name) for name in names]
     for module in [value for value in named if type(value) is ModuleType]:
         named += [vars(module).get(name) for name in names]  # as in `augmentation.generator`
     return variables + named
+
+
+def is_installed(function: FunctionType) -> bool:
+    """Return whether a function is part of a library, whose globals hold none of the user's objects."""
+    is_library = function.__code__.co_filename.startswith(_LIBRARY_FOLDERS)
+    return is_library or str(function.__module__).startswith("fedbucket.")
 
 
 def _list_names(code: CodeType) -> list[str]:

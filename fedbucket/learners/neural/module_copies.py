@@ -8,6 +8,7 @@ from torch import Tensor, strided
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
+from fedbucket.learners.neural.bound_functions import rebinding_functions
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.protocol.errors import TaskError
@@ -25,7 +26,8 @@ def copy_module(module: Module, kept: Iterable[Tensor] = ()) -> Module:
             if isinstance(value, Tensor) and not value.is_leaf:
                 copies[id(value)] = value.detach().clone()
     try:
-        return copy.deepcopy(module, memo=copies)
+        with rebinding_functions(module, copies):
+            return copy.deepcopy(module, memo=copies)
     except (TypeError, RuntimeError) as error:
         raise TaskError(f"the model cannot be copied ({error}): {_BUILD_ALL_LAYERS}") from error
 

@@ -48,6 +48,11 @@ _OUTSIDE_PARAMETERS = (
     "fedbucket trains a copy. Use them in the model's forward(), and return what the loss needs. To penalise large "
     'weights, let the coordinator decay them: set weight_decay in [strategy], with name = "fedadam"'
 )
+_BOUND_ELSEWHERE = (
+    "fedbucket trains a copy of the model, but the copy's forward() computes with the weights of another module, such "
+    "as the original. Nothing would be learned. Let forward() reach its layers through `self`, or pass a function that "
+    "builds the model"
+)
 _CLIPPED_WEIGHTS = (
     "the loss gives some examples more weight than others, as pos_weight does. Clipping shortens the largest "
     "gradients, so it undoes these weights in part or in full. Train without them, and choose a threshold afterwards"
@@ -64,10 +69,12 @@ def check_loss(task: Task, general: GeneralPath, row: Row, settings: FederationS
     """Return notes on the loss, given a synthetic row; raises UnsupportedModel if it can have no gradient."""
     calls = _LossCalls(general.model)
     has_one_output = False  # a contrastive loss has one class on one row too, and another check explains that
+    is_bound_elsewhere = False
 
     def try_loss(inputs: Any, targets: Any) -> list[str]:
-        nonlocal has_one_output
+        nonlocal has_one_output, is_bound_elsewhere
         output = call_model(general.model, inputs)
+        is_bound_elsewhere = _uses_only_outside_parameters(general.model, output)
         has_one_output = any(1 in tensor.shape[1:] or tensor.numel() == 1 for tensor in list_tensors(output))
         with calls:
             loss = general.loss(output, targets)
@@ -82,10 +89,28 @@ def check_loss(task: Task, general: GeneralPath, row: Row, settings: FederationS
 
     with torch.enable_grad(), warnings.catch_warnings(action="ignore"), keep_generators():
         notes = general.run(try_loss, row, _SEED_KEY)
+    if is_bound_elsewhere:
+        raise UnsupportedModel(f"{task.path}: {_BOUND_ELSEWHERE}; nothing was charged")
     may_compare_rows = task.has_batch_loss and task.has_own_loss  # its classes may be the rows of a batch
     if calls.has_one_class and has_one_output and not may_compare_rows:
         raise UnsupportedModel(f"{task.path}: {_ONE_CLASS}; nothing was charged")
     return notes or []
+
+
+def _uses_only_outside_parameters(module: Module, output: Any) -> bool:
+    """Return whether an output derives from trainable parameters, but from none of the module's."""
+    parameters = set()
+    seen = set()
+    waiting: list[Any] = [tensor.grad_fn for tensor in list_tensors(output)]
+    while waiting:
+        node = waiting.pop()
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        if isinstance(getattr(node, "variable", None), Parameter):
+            parameters.add(node.variable)
+        waiting += [earlier for earlier, _ in node.next_functions]
+    return bool(parameters) and parameters.isdisjoint(module.parameters())
 
 
 @contextmanager

@@ -1,0 +1,128 @@
+"""Bind the functions in a module's attributes and hooks to a copy of that module.
+
+`deepcopy` shares functions. After `model.forward = torch.compile(model.forward)`, or with any other function that
+refers to the module's layers, a copy would therefore compute with the original's weights.
+"""
+
+import copy
+import dis
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from types import CellType, CodeType, FunctionType, MethodType
+from typing import Any
+
+from torch.nn import Module
+
+from fedbucket.learners.neural.data.object_graph import walk_objects
+from fedbucket.learners.neural.held_generators import is_installed
+
+_FOLLOWED = (FunctionType, MethodType, partial, Module, dict, list, tuple)
+
+
+@contextmanager
+def rebinding_functions(module: Module, copies: dict[int, Any]) -> Iterator[None]:
+    """Make the block's `deepcopy(module, memo=copies)` also copy the functions that refer to a part of `module`."""
+    parts = {id(part) for part in (*module.modules(), *module.parameters(), *module.buffers())}
+    search = _Search(parts)
+    attributes = [vars(layer) for layer in module.modules()]
+    search.is_bound(attributes)
+    # The variables refer to the module's copy, which refers to the functions. So they are filled in afterwards.
+    for function in search.bound_functions:
+        copies[id(function)] = _copy_function(function, search)
+    yield
+    for function in search.bound_functions:
+        _rebind_variables(copies[id(function)], function, search, copies)
+    if search.bound_functions:
+        _rebind_methods(copies[id(module)], copies)
+
+
+class _Search:
+    """Finds the functions whose variables lead to some objects, which are given by their ids."""
+
+    def __init__(self, parts: set[int]) -> None:
+        self._parts = parts
+        self._is_bound: dict[FunctionType, bool] = {}
+
+    @property
+    def bound_functions(self) -> list[FunctionType]:
+        return [function for function, is_bound in self._is_bound.items() if is_bound]
+
+    def is_bound(self, value: Any) -> bool:
+        """Return whether a value leads to one of the parts. All functions on the way are examined."""
+        is_bound = False
+        for found in walk_objects(value, skip=self._is_opaque, yields_shared=True):
+            if id(found) in self._parts:
+                is_bound = True
+            function = found.__func__ if isinstance(found, MethodType) else found
+            if isinstance(function, FunctionType) and self._examine(function):
+                is_bound = True
+        return is_bound
+
+    def _is_opaque(self, value: Any) -> bool:
+        return id(value) not in self._parts and not isinstance(value, _FOLLOWED)
+
+    def _examine(self, function: FunctionType) -> bool:
+        if function not in self._is_bound:
+            self._is_bound[function] = False  # it may refer to itself
+            variables = [*map(_read_cell, function.__closure__ or ()), *_find_globals(function).values()]
+            self._is_bound[function] = self.is_bound([function.__defaults__, function.__kwdefaults__, variables])
+        return self._is_bound[function]
+
+
+def _read_cell(cell: CellType) -> Any:
+    with suppress(ValueError):  # the variable has no value yet
+        return cell.cell_contents
+    return None
+
+
+def _find_globals(function: FunctionType) -> dict[str, Any]:
+    """Return the global variables that a function of the user's reads."""
+    if is_installed(function):
+        return {}
+    names = _list_global_names(function.__code__)
+    return {name: function.__globals__[name] for name in names if name in function.__globals__}
+
+
+def _list_global_names(code: CodeType) -> Iterator[str]:
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "LOAD_GLOBAL":
+            yield instruction.argval
+        elif isinstance(instruction.argval, CodeType):  # a lambda or a comprehension
+            yield from _list_global_names(instruction.argval)
+
+
+def _copy_function(function: FunctionType, search: _Search) -> FunctionType:
+    """Return a function with the same code, which shares all variables but those that must be rebound."""
+    cells = tuple(CellType() if search.is_bound(_read_cell(cell)) else cell for cell in function.__closure__ or ())
+    namespace = function.__globals__
+    if search.is_bound(_find_globals(function)):
+        namespace = dict(namespace)
+    return FunctionType(function.__code__, namespace, function.__name__, closure=cells)
+
+
+def _rebind_variables(twin: FunctionType, function: FunctionType, search: _Search, copies: dict[int, Any]) -> None:
+    def rebind(value: Any) -> Any:
+        return _rebind_method(copy.deepcopy(value, memo=copies), copies) if search.is_bound(value) else value
+
+    for own_cell, cell in zip(twin.__closure__ or (), function.__closure__ or (), strict=True):
+        if own_cell is not cell:
+            own_cell.cell_contents = rebind(cell.cell_contents)
+    if twin.__globals__ is not function.__globals__:
+        twin.__globals__.update({name: rebind(value) for name, value in _find_globals(function).items()})
+    twin.__defaults__ = rebind(function.__defaults__)
+    twin.__kwdefaults__ = rebind(function.__kwdefaults__)
+    vars(twin).update({name: rebind(value) for name, value in vars(function).items()})  # such as `__wrapped__`
+
+
+def _rebind_methods(module_copy: Module, copies: dict[int, Any]) -> None:
+    for layer in module_copy.modules():
+        attributes = vars(layer)
+        attributes.update({name: _rebind_method(value, copies) for name, value in attributes.items()})
+
+
+def _rebind_method(value: Any, copies: dict[int, Any]) -> Any:
+    """Give a copied method its function's copy. `deepcopy` replaces only the method's object."""
+    if isinstance(value, MethodType) and id(value.__func__) in copies:
+        return MethodType(copies[id(value.__func__)], value.__self__)
+    return value
