@@ -10,6 +10,7 @@ from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.client.assignment import Assignment
+from fedbucket.client.device import check_device
 from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.update import Learned
@@ -18,7 +19,7 @@ from fedbucket.learners.kind import Functions
 from fedbucket.learners.tasks.tensor_roles import group_tied_names, list_trained, map_tied_names
 from fedbucket.protocol.clipping import STATISTICS
 from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.notices import Code, Notice
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.settings.train import Name
@@ -41,6 +42,7 @@ class ModuleTrainer:
         has_local_epochs: returns whether the study trains in batches. It is called once the study has started.
         select: select(dataset, call, settings, model=…, collate=…) returns the data with the agreed columns.
         state: the site's private state, which keeps its comparisons with the global model.
+        warn_once: logs a warning, unless the connection has done so before.
 
     Attributes:
         has_exposed_weights: whether the script has received global weights, which it may have loaded into its module.
@@ -51,7 +53,9 @@ class ModuleTrainer:
         has_local_epochs: Callable[[], bool] = lambda: False,
         select: Callable[..., Any] = lambda dataset, *_, **__: dataset,
         state: Store | None = None,
+        warn_once: Callable[[Code, str], None] = lambda *_: None,
     ) -> None:
+        self._warn_once = warn_once
         self._select = select
         self._state = state
         self._has_local_epochs = has_local_epochs
@@ -77,6 +81,7 @@ class ModuleTrainer:
         scores: Any = None,
     ) -> Learned:
         """Return the round's update of the tensors that the study trains. See `Round.train`."""
+        self._check_device_and_precision(model, assignment)
         dataset = self._select(dataset, "round.train()", assignment.settings, model=model, collate=collate)
         if assignment.settings.metrics.private_score:
             held_out = self._select(held_out, "held_out", assignment.settings, model=model, collate=collate)
@@ -119,7 +124,22 @@ class ModuleTrainer:
         **functions: Any,
     ) -> tuple[Metrics, list[Notice]]:
         """Return the result of `Connection.evaluate` for the global model in `content`, and any warnings."""
+        for notice in list_autocast_warnings("client.evaluate()"):
+            self._warn_once(notice.code, str(notice))
         return self._get_script_model(model).evaluate(content, held_out, client, local_only, **functions)
+
+    def _check_device_and_precision(self, model: Any, assignment: Assignment) -> None:
+        """Raise SettingsError if client.toml's device is missing, and warn if the script expects another setting."""
+        from fedbucket.learners.neural.devices import warn_of_other_device
+        from fedbucket.learners.neural.script_modes import warn_of_autocast
+
+        client = assignment.client
+        assert client is not None, "a round names its client"
+        check_device(client.device, client.id)
+        model_device = self._get_script_model(model).device
+        notices = warn_of_other_device(model_device, client.device, is_private=assignment.settings.protects_examples)
+        for notice in notices + warn_of_autocast("round.train()", assignment.settings):
+            self._warn_once(notice.code, str(notice))
 
     def _get_script_model(self, model: Any) -> "ScriptModel":
         """Return the `ScriptModel` of `model`, which is reused for as long as the script passes the same model."""
@@ -190,11 +210,13 @@ def check_own_examples(
     return check_script(model, dataset, settings, client, **functions)
 
 
-def compare_sites(functions: Functions, data: Mapping[str, Any], classes: Sequence[Name]) -> list[Notice]:
+def compare_sites(
+    functions: Functions, data: Mapping[str, Any], classes: Sequence[Name], device: str = "cpu"
+) -> list[Notice]:
     """Return warnings that name the sites of a rehearsal whose data differ from the others'. `data` is by site id."""
     from fedbucket.learners.neural.rehearsal.odd_sites import warn_of_odd_sites
 
-    return warn_of_odd_sites(functions, data, has_agreed_classes=bool(classes))
+    return warn_of_odd_sites(functions, data, has_agreed_classes=bool(classes), device=device)
 
 
 def plan_local_only(examples: Any, initial: bytes, settings: FederationSettings, seconds: Any) -> "LocalOnly":
@@ -239,22 +261,39 @@ def count_classes(model: Any, loss: Any) -> int | None:
     return count_script_classes(model, loss)
 
 
+def list_autocast_warnings(call: str) -> list[Notice]:
+    """Return a warning if the script has entered an autocast, which `call` ignores."""
+    from fedbucket.learners.neural.script_modes import warn_of_autocast
+
+    return warn_of_autocast(call)
+
+
+def choose_device(model: Any, *, is_private: bool) -> tuple[str, list[Notice]]:
+    """Return the device on which a rehearsal trains a module or a builder, with a warning if that is not its own."""
+    from fedbucket.learners.neural.devices import choose_rehearsal_device
+    from fedbucket.learners.neural.script_model import find_script_device
+
+    if not callable(model):  # `arrange_rehearsal` refuses it
+        return "cpu", []
+    return choose_rehearsal_device(find_script_device(model, "simulate()"), is_private=is_private)
+
+
 def arrange_rehearsal(
-    model: Any, data: Any, test: Any, sites: int | None, **optional: Any
+    model: Any, data: Any, test: Any, sites: int | None, device: str = "cpu", **optional: Any
 ) -> tuple[dict[str, int], Functions]:
     """Return each site's number of examples, and the functions of a task, from the arguments of `simulate`."""
     from fedbucket.learners.neural.rehearsal.examples import arrange_examples
 
-    examples = arrange_examples(data, test, sites, model, **optional)
+    examples = arrange_examples(data, test, sites, model, device, **optional)
     sizes = {site: len(dataset) for site, dataset in examples.training.items()}
     return sizes, examples.list_functions(model, **optional)
 
 
-def name_scores(functions: Functions, site: str) -> list[str]:
+def name_scores(functions: Functions, site: str, device: str = "cpu") -> list[str]:
     """Return the names of a rehearsal's own scores, from a trial at one site."""
     from fedbucket.learners.neural.private_score.own_scores import find_score_names
 
-    return find_score_names(functions, site)
+    return find_score_names(functions, site, device)
 
 
 def list_example_warnings(data: Any) -> list[Notice]:
@@ -264,11 +303,11 @@ def list_example_warnings(data: Any) -> list[Notice]:
     return warn_of_overlap(data)
 
 
-def check_privately(functions: Functions, settings: FederationSettings) -> None:
+def check_privately(functions: Functions, settings: FederationSettings, device: str = "cpu") -> None:
     """Raise TaskError if a private study with these settings would refuse a rehearsal's model or loss."""
     from fedbucket.learners.neural.rehearsal.site import RehearsalKind
 
-    RehearsalKind(settings, functions).check_task()
+    RehearsalKind(settings, functions).check_task(device)
 
 
 def skipping_repeated_warnings() -> AbstractContextManager[None]:
@@ -284,7 +323,7 @@ def takes_tokens(model: Any) -> bool:
 
 
 def keeping_generators() -> AbstractContextManager[None]:
-    """Return a context that allows gradients, and leaves the user's random generators as they were."""
+    """Return a context that allows gradients, suspends autocast and a default device, and restores the generators."""
     from fedbucket.learners.neural.script_model import training_in_script
 
     return training_in_script()

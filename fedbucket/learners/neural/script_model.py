@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +17,13 @@ from torch.utils.data import Subset
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.client.device import check_device
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.checks.input_checks import loads_without_own_code, note_large_inputs, note_large_targets
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.checks.similar_examples import warn_of_similar_examples
 from fedbucket.learners.neural.data.script_data import measure_output_widths, to_dataset
+from fedbucket.learners.neural.devices import find_module_device
 from fedbucket.learners.neural.faulty_examples import find_faulty_examples, warn_of_faulty_examples
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.generators import keep_generators
@@ -38,6 +39,7 @@ from fedbucket.learners.neural.personalization.adaptation import OUT_OF_TIME, ad
 from fedbucket.learners.neural.preparation.model_comparison import ModelComparison
 from fedbucket.learners.neural.private_score.own_scores import join_scores
 from fedbucket.learners.neural.private_score.site_scorer import SCORED_SPLIT
+from fedbucket.learners.neural.script_modes import suspend_script_modes
 from fedbucket.learners.neural.standardize import Standardize
 from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.learners.neural.weights import add_tied_names, find_ties, load_into
@@ -68,6 +70,7 @@ class InitialModel:
     tied: dict[str, str]
 
 
+@suspend_script_modes()
 def build_initial_model(model: Any, settings: FederationSettings) -> InitialModel:
     """Build global model 0 as for a task: without the frozen base, and with batch normalisation converted under DP."""
     task = _build_task_without_data(model, "new_from_model()")
@@ -82,11 +85,21 @@ def build_initial_model(model: Any, settings: FederationSettings) -> InitialMode
 
 @contextmanager
 def training_in_script() -> Iterator[None]:
-    """Allow gradients within the block, and leave the script's random generators as they were."""
-    with keep_generators(), torch.enable_grad():
+    """Allow gradients within the block, suspend the script's modes, and leave its random generators as they were."""
+    with keep_generators(), torch.enable_grad(), suspend_script_modes():
         yield
 
 
+@suspend_script_modes()
+def find_script_device(model: Any, call: str) -> str:
+    """Return the device of a module, or of the one that a function builds."""
+    if not isinstance(model, Module):
+        with keep_generators():
+            model = build_task({"model": model, "data": lambda *_: None}, call).model(seed=0)
+    return find_module_device(model)
+
+
+@suspend_script_modes()
 def count_script_classes(model: Any, loss: Any) -> int | None:
     """Return `count_known_classes` of a module, or of a function that builds one."""
     if not isinstance(model, Module):
@@ -95,13 +108,16 @@ def count_script_classes(model: Any, loss: Any) -> int | None:
     return count_known_classes(model, loss)
 
 
+@suspend_script_modes()
 def measure_script_widths(model: Any, collate: Any, call: str, arrays: tuple[Any, ...]) -> set[int]:
     """Return `measure_output_widths` of a module, or of a function that builds one."""
     functions = {"model": make_builder(model), "data": lambda *_: None, "collate": collate}
     task = build_task({**functions, "loss": lambda *_: torch.zeros(())}, call)
-    return measure_output_widths(task, arrays, call)
+    device = find_module_device(model) if isinstance(model, Module) else None
+    return measure_output_widths(replace(task, device=device), arrays, call)
 
 
+@suspend_script_modes()
 def load_global_model(model: Any, content: bytes) -> Module:
     """Load a global model's weights into `model`, and return the module. If `model` is a function, call it first."""
     if not isinstance(model, Module):
@@ -212,12 +228,13 @@ class ScriptModel:
         self._checked_arguments: tuple[object, ...] = ()
         self._logged_notes: set[str] = set()
 
+    @suspend_script_modes()
     def train(
         self, assignment: Assignment, dataset: Any, loss: Any, collate: Any, held_out: Any = None, scores: Any = None
     ) -> Learned:
         """Train the assignment's global model on `dataset`, and return the update; raises as `LocalTraining` does."""
         assert assignment.client is not None, "a round names its client"
-        task = self._make_task("round.train()", loss=loss, collate=collate)
+        task = replace(self._make_task("round.train()", loss=loss, collate=collate), device=assignment.client.device)
         self._dataset = to_dataset(dataset, "round.train()", task)
         self._held_out = None
         if assignment.settings.metrics.private_score and held_out is not None:
@@ -231,27 +248,35 @@ class ScriptModel:
             # No digest identifies a script's code, so a checkpoint could not be resumed safely.
             return self._training(replace(assignment, checkpointer=NO_CHECKPOINTS))
 
+    @suspend_script_modes()
     def measure(
         self, content: bytes, held_out: Any, loss: Any, collate: Any, device: str
     ) -> tuple[Metrics, list[Notice]]:
         """Return the measures of the global model in `content`, and any warnings; raises TaskError."""
         task = self._make_task("held_out", loss=loss, collate=collate)
-        examples = to_dataset(held_out, "held_out", task)
+        examples = to_dataset(held_out, "held_out", replace(task, device=device))
         measures, notices = measure_held_out(task, content, examples, device, is_shared=True)
         return drop_label_metrics(measures), notices
 
+    @suspend_script_modes()
     def evaluate(
         self, content: bytes, held_out: Any, client: ClientSettings, local_only: LocalOnly | None, **functions: Any
     ) -> tuple[Metrics, list[Notice]]:
         """Return `measure`, with the user's own metrics and the comparison with a local-only model."""
         task = self._make_task("client.evaluate()", **functions)
+        trial_task = replace(task, device=client.device)
         if local_only is not None:
-            local_only = replace(local_only, examples=to_dataset(local_only.examples, "training", task))
+            local_only = replace(local_only, examples=to_dataset(local_only.examples, "training", trial_task))
         with training_in_script():
-            held_out = to_dataset(held_out, "held_out", task)
+            held_out = to_dataset(held_out, "held_out", trial_task)
             measures, notices = evaluate_joining(task, content, held_out, client, local_only)
         datasets = {"training": local_only.examples if local_only else None, "held-out": held_out}
         return measures, notices + warn_of_similar_examples(datasets)
+
+    @cached_property
+    def device(self) -> str:
+        """The device of the script's own model."""
+        return find_script_device(self.original, "round.train()")
 
     def _make_task(self, name: str, **functions: Any) -> Task:
         task = build_task({"model": self._build, "data": self._read_split, **functions}, name)
@@ -261,7 +286,6 @@ class ScriptModel:
         self, client: ClientSettings, settings: FederationSettings, loss: Any, collate: Any, scores: Any
     ) -> LocalTraining:
         """Run the preflight checks that a deployed client runs for a task, and return its trainer."""
-        check_device(client.device, client.id)
         task = self._make_task("round.train()", loss=loss, collate=collate, scores=join_scores(scores))
         dataset = task.data(client.data, "train")
         assert dataset is not None, "train() has stored the script's data set"
@@ -304,6 +328,7 @@ def _build_task_without_data(model: Any, name: str) -> Task:
     return build_task({"model": make_builder(model), "data": lambda *_: None}, name)
 
 
+@suspend_script_modes()
 def make_builder(model: Any, *, reinitialise: bool = False, must_copy: bool = False) -> Callable[[], Any]:
     """Return a function that builds the model without the user's own trained tensors. See `UnsharedBuilder`."""
     if has_keras_layers(model):

@@ -6,7 +6,7 @@ from dataclasses import replace
 from numbers import Real
 from typing import Any
 
-from fedbucket.deployment.connect.pytorch import apply_names, personalize_own_copy
+from fedbucket.deployment.connect.pytorch import apply_names, list_autocast_warnings, personalize_own_copy
 from fedbucket.extras import wrap_user_errors
 from fedbucket.protocol.errors import TaskError
 from fedbucket.ui.notebook.names import read_names
@@ -53,7 +53,7 @@ def personalize(
         _check_limits(batch_size, seconds)
         columns = read_names("columns", columns)
         dataset, name_warnings = apply_names(dataset, columns, (), "personalize()", model=model, collate=collate)
-        warn_of(name_warnings)
+        warn_of(name_warnings + list_autocast_warnings("personalize()"))
         deadline = time.monotonic() + seconds
         module, notices = personalize_own_copy(
             model, dataset, batch_size, lambda: time.monotonic() > deadline, loss=loss, collate=collate

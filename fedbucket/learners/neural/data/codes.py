@@ -92,7 +92,7 @@ class _Trials:
     def __init__(self, task: Task, tensors: Any) -> None:
         self._task = task
         self._tensors = tensors
-        self._module = task.model(seed=0).eval()
+        self._module = task.model(seed=0).to(task.device).eval()
         self._device = next(self._module.parameters()).device
         self._general = GeneralPath(self._module, task.loss)
 

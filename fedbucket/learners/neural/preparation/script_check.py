@@ -46,7 +46,7 @@ def check_script(
     notes: list[str | None] = []
     lines = []
     with leave_no_trace(task, data), training_in_script():
-        dataset = _convert(task, data, notes)
+        dataset = _convert(replace(task, device=client.device), data, notes)
         if dataset is not None:
             _try_examples(task, dataset, settings, client, notes)
             lines = _summarise_examples(task, data, dataset, settings, notes)

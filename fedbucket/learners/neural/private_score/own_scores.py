@@ -13,7 +13,7 @@ from fedbucket.learners.kind import Functions
 from fedbucket.learners.neural.data.collation import Batch, load_row
 from fedbucket.learners.neural.data.hugging_face import call_on_output
 from fedbucket.learners.neural.data.layouts import list_layouts
-from fedbucket.learners.neural.data.structures import call_model, ungroup_rows
+from fedbucket.learners.neural.data.structures import call_model, to_device, ungroup_rows
 from fedbucket.learners.neural.per_example.model_state import ModelState
 from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.protocol.errors import TaskError
@@ -49,18 +49,18 @@ def order_scores(values: Any, names: Sequence[str]) -> Floats:
     return np.array([torch.as_tensor(values[name]).item() for name in names], np.float64)
 
 
-def find_score_names(functions: Functions, source: str) -> list[str]:
+def find_score_names(functions: Functions, source: str, device: str = "cpu") -> list[str]:
     """Return the names of a rehearsal's scores, from the first example that can be scored; raises TaskError."""
     if "scores" not in functions:
         return []
     task = replace(task_of(functions, version=""), path=Path("simulate()"))
     dataset = task.data(source, "train")
     assert dataset is not None, "every site of a rehearsal has examples"
-    module = task.model(seed=0).eval()
+    module = task.model(seed=0).to(device).eval()
     errors = []
     for index, _ in list_layouts(task, dataset):
         try:
-            return _name_scores(task, module, load_row(task, dataset, index))
+            return _name_scores(task, module, to_device(load_row(task, dataset, index), device))
         except TaskError as error:
             errors.append(error)
     raise errors[0]

@@ -1,7 +1,7 @@
 """Turn the arguments of `fedbucket.simulate` into each site's examples, and into a task's functions."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from numbers import Integral
 from typing import Any
 
@@ -54,13 +54,17 @@ class SiteExamples:
         return {"model": make_builder(model, must_copy=True), "data": self.read, **given}
 
 
-def arrange_examples(data: Any, test: Any, sites: int | None, model: Any = None, **optional: Any) -> SiteExamples:
+def arrange_examples(
+    data: Any, test: Any, sites: int | None, model: Any = None, device: str = "cpu", **optional: Any
+) -> SiteExamples:
     """Return the data sets by site; raises RequestError or TaskError for an argument of another form."""
     if isinstance(data, Mapping) and sites is not None:
         raise RequestError("sites", "divides one data set, but `data` already has one per site: leave it out")
     _require_same_column_order(data, test)
     no_examples = SiteExamples(training={}, held_out={}, test=None)
-    task = None if model is None else task_of(no_examples.list_functions(model, **optional), version="")
+    task = None
+    if model is not None:
+        task = replace(task_of(no_examples.list_functions(model, **optional), version=""), device=device)
     if sites is not None:
         training = _divide(to_dataset(data, "data", task), sites)
     elif isinstance(data, Mapping) and data:

@@ -60,14 +60,16 @@ class _Table:
         return _SD_PER_MEDIAN_DISTANCE * find_medians(np.where(distances > 0, distances, np.nan))
 
 
-def warn_of_odd_sites(functions: Functions, data: Mapping[str, Any], *, has_agreed_classes: bool) -> list[Notice]:
+def warn_of_odd_sites(
+    functions: Functions, data: Mapping[str, Any], *, has_agreed_classes: bool, device: str = "cpu"
+) -> list[Notice]:
     """Return warnings on units, empty columns and labels. `data` is each site's argument of `simulate`."""
     task = task_of(functions, version="")
     datasets = {site: functions["data"](site, "train") for site in data}
     names = list_column_names(next(iter(data.values())))
     findings: list[str] = []
     with leave_no_trace(task, datasets):
-        form = _find_form(task, next(iter(datasets.values())))
+        form = _find_form(task, next(iter(datasets.values())), device)
         samples = {site: _read_tables(task, dataset, form) for site, dataset in datasets.items()}
         for position in sorted(set.intersection(*map(set, samples.values()))):
             tables = {site: sample[position] for site, sample in samples.items()}
@@ -81,9 +83,9 @@ def warn_of_odd_sites(functions: Functions, data: Mapping[str, Any], *, has_agre
 
 
 @restores_loss
-def _find_form(task: Task, dataset: Any) -> Form | None:
+def _find_form(task: Task, dataset: Any, device: str) -> Form | None:
     """Return how the targets relate to the outputs. The model sees no real value before the checks for state."""
-    reader = PredictionReader(task, task.model(seed=0), "cpu")
+    reader = PredictionReader(task, task.model(seed=0), device)
 
     def read_zeros(batch: Batch) -> Predictions | None:
         inputs, targets = replace_tensors(torch.zeros_like, (batch.inputs, batch.targets))
