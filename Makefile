@@ -52,7 +52,7 @@ SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --outpu
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation lowest newest unpinned windows test-all fuzz soak conformance typed azurite requirements sbom lint lint-platforms site links breast-cancer loans cnn images lora-text pretrained clean help help-all
+.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long test-gpu installation lowest newest unpinned windows test-all fuzz soak conformance typed azurite requirements sbom lint lint-platforms site links breast-cancer loans cnn images lora-text pretrained clean help help-all
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -94,6 +94,10 @@ test: $(VENV)/dev azurite  ## the quick tests: run them before every commit; ARE
 # One more process than cores, because many of these tests wait for a server or a timeout.
 test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
 	$(PYTEST) -n $$(($(WORKERS) + 1)) --durations 50 -m "lengthy and not slow" $(AREA:%=tests/%)
+
+test-gpu: $(VENV)/dev  ## compare the results on this machine's GPU (CUDA or Apple's) with the CPU's
+	$(BIN)/python -m torch.utils.collect_env
+	$(BIN)/python -m pytest tests/devices/public_calls.py tests/devices/placement.py
 
 # `make test-all` installs the other roles, the sdist and a git URL, and runs the image's steps and the tutorial.
 installation: $(VENV)/dev  ## install the wheel alone, with `tables`, and with the README's extras

@@ -129,10 +129,9 @@ def _fail_skipped(report: pytest.TestReport | pytest.CollectReport) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Under FEDBUCKET_NO_SKIPS a test that cannot be run on this machine fails, unless all that it lacks is a GPU."""
+    """Under FEDBUCKET_NO_SKIPS a test that cannot be run on this machine fails."""
     report = yield
-    excused = hasattr(report, "wasxfail") or "gpu" in report.keywords
-    if report.skipped and "FEDBUCKET_NO_SKIPS" in os.environ and not excused:
+    if report.skipped and "FEDBUCKET_NO_SKIPS" in os.environ and not hasattr(report, "wasxfail"):
         _fail_skipped(report)
     return report
 

@@ -541,15 +541,3 @@ def test_validation_state_does_not_leak_into_training(tmp_path: Path):
     with np.load(tmp_path / "own.npz") as arrays:
         np.savez(tmp_path / "own.npz", **dict(arrays) | {"validation_inputs": arrays["validation_inputs"] + 9})
     assert updates_equal(train_private_round(tmp_path, first_seen), first)
-
-
-@pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no CUDA device here")
-def test_gpu_update_matches_the_cpu(tmp_path: Path):
-    write_data(tmp_path / "own.npz", examples=20)
-    expected, actual = (train_private_round(tmp_path, device=device) for device in ("cpu", "cuda"))
-    for name, difference in expected.difference.items():
-        assert actual.difference[name] == pytest.approx(difference, rel=1e-3, abs=1e-6)
-    # `unshown` names a device on which the rows' independence has not been verified.
-    assert expected.unshown is None
-    assert actual.unshown == "cuda"
