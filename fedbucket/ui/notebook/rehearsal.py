@@ -10,8 +10,10 @@ from fedbucket.deployment.connect.pytorch import (
     apply_names_by_site,
     arrange_rehearsal,
     check_privately,
+    choose_device,
     compare_sites,
     keeping_generators,
+    list_autocast_warnings,
     list_example_warnings,
     name_scores,
     skipping_repeated_warnings,
@@ -70,7 +72,7 @@ def simulate(
     also without noise. Otherwise the baselines and personalising overfit, and intervals are too narrow.
 
     Args:
-        model: a module, which stays unchanged, or a function that builds one.
+        model: a module, which stays unchanged, or a function that builds one. The sites train on its device.
         data: a dict with each site's data set, in any form that `Round.train` takes; or one data set, with `sites`.
         loss: loss(output, target); None for cross entropy.
         test: the examples on which the models are compared: one data set, or a dict with each site's own. A dict
@@ -118,6 +120,7 @@ def simulate(
         require_extra("local")
         from fedbucket.local.rehearsal import keep_rehearsal, rehearse, require_replaceable
 
+    mode_warnings = list_autocast_warnings("simulate()")
     with wrap_user_errors(), private_scratch() as scratch, keeping_generators(), skipping_repeated_warnings():
         if out is not None:
             require_replaceable(Path(out))
@@ -125,11 +128,14 @@ def simulate(
             raise RequestError("private_score", "needs held-out examples: pass them as `test=`")
         columns = read_names("columns", columns)
         classes = read_names("classes", classes)
+        device, device_warnings = choose_device(model, is_private=epsilon is not None)
+        mode_warnings += device_warnings
+        warn_of(mode_warnings)
         reading = {"is_private": epsilon is not None, "model": model, "collate": collate}
         data, data_warnings = apply_names_by_site(data, columns, classes, "data", **reading)
         test, test_warnings = apply_names_by_site(test, columns, classes, "test", **reading)
         sizes, functions = arrange_rehearsal(
-            model, data, test, sites, loss=loss, collate=collate, metrics=metrics, scores=scores
+            model, data, test, sites, device, loss=loss, collate=collate, metrics=metrics, scores=scores
         )
         request = ExternalRequest(
             b"",
@@ -142,15 +148,16 @@ def simulate(
             sampling_probability=sampling_probability,
             self_tuning=self_tuning,
             private_score=private_score,
-            scores=name_scores(functions, site=next(iter(sizes))),
+            scores=name_scores(functions, site=next(iter(sizes)), device=device),
             columns=columns,
             class_names=classes,
         )
-        notices = _write_study(scratch / _NAME, request, model, functions)
+        notices = _write_study(scratch / _NAME, request, model, functions, device) + mode_warnings
+        _set_for_all_sites(scratch / _NAME, f'device = "{device}"')
         _limit_micro_batch(scratch / _NAME, micro_batch)
         data_warnings += test_warnings
         if sites is None:
-            data_warnings += compare_sites(functions, dict(zip(sizes, data.values(), strict=True)), classes)
+            data_warnings += compare_sites(functions, dict(zip(sizes, data.values(), strict=True)), classes, device)
         if epsilon is not None:
             data_warnings += list_example_warnings(data)
         warn_of(data_warnings)
@@ -174,12 +181,16 @@ def _limit_micro_batch(folder: Path, micro_batch: object) -> None:
         return
     if isinstance(micro_batch, bool) or not isinstance(micro_batch, int) or micro_batch < 1:
         raise RequestError("micro_batch", f"expected a positive integer, got {micro_batch!r}")
+    _set_for_all_sites(folder, f"micro_batch = {micro_batch}")
+
+
+def _set_for_all_sites(folder: Path, setting: str) -> None:
     for file in (folder / "clients").glob("*.toml"):
         settings = file.read_text(encoding="utf-8")
-        file.write_text(f"micro_batch = {micro_batch}\n{settings}", encoding="utf-8")
+        file.write_text(f"{setting}\n{settings}", encoding="utf-8")
 
 
-def _write_study(folder: Path, request: ExternalRequest, model: Any, functions: Functions) -> list[Notice]:
+def _write_study(folder: Path, request: ExternalRequest, model: Any, functions: Functions, device: str) -> list[Notice]:
     """Write the study, and issue and return its warnings."""
     takes_exact_steps = request.epsilon is None and request.local_epochs is None
     if takes_exact_steps:  # masks would change no result, and have no room for the gradients of unscaled data
@@ -187,7 +198,7 @@ def _write_study(folder: Path, request: ExternalRequest, model: Any, functions: 
     _, notices = write_script_study(folder, request, model, functions.get("loss"))
     if takes_exact_steps:  # the loss still sees single examples, so class weights would cancel in silence
         private_request = replace(request, epsilon=DEFAULT_EPSILON, unit="example", sampling_probability=1.0)
-        check_privately(functions, draft_settings(_NAME, private_request))
+        check_privately(functions, draft_settings(_NAME, private_request), device)
     warn_of(notices)
     return notices
 
