@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node, get_gradient_edge
 from torch.utils.data import Dataset
 
+from fedbucket.learners.neural.autograd_graph import list_graph_nodes
 from fedbucket.learners.neural.data.collation import collate_examples, compute_loss
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.task import Task
@@ -55,19 +56,8 @@ def _trace_without_lookups(
             loss = compute_loss(task, module.eval(), parts, device)
     except TaskError:  # such a model may still train, and otherwise training reports the error
         return set()
-    return _list_nodes(loss)
+    return list_graph_nodes([loss])
 
 
 def _detach_output(_layer: nn.Module, _inputs: Any, output: Any) -> Any:
     return output.detach() if isinstance(output, Tensor) else output  # a subclass may return anything
-
-
-def _list_nodes(loss: Tensor) -> set[Node]:
-    nodes: set[Node] = set()
-    pending = [loss.grad_fn]
-    while pending:
-        node = pending.pop()
-        if node is not None and node not in nodes:
-            nodes.add(node)
-            pending += [earlier for earlier, _ in node.next_functions]
-    return nodes

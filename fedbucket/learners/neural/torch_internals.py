@@ -1,7 +1,8 @@
 """The only uses of torch's private names. Each has a fallback, because any release of torch may drop a name."""
 
+import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -76,6 +77,12 @@ def find_tensor_registries(layer: nn.Module) -> list[dict[str, Any]]:
     if "_parameters" in attributes and "_buffers" in attributes:
         return [attributes["_parameters"], attributes["_buffers"]]
     return [value for value in attributes.values() if isinstance(value, dict)]
+
+
+def run_eagerly() -> AbstractContextManager[Any]:
+    """Return a context in which a compiled model runs its Python code, and so also any hooks that were added later."""
+    may_be_compiled = "torch._dynamo" in sys.modules  # `set_stance` would import it, which takes seconds
+    return torch.compiler.set_stance("force_eager") if may_be_compiled else nullcontext()
 
 
 @contextmanager

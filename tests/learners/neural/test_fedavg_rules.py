@@ -137,6 +137,23 @@ def test_only_a_lookup_table_keeps_the_plain_mean(tying, version, plain):
     assert {name for name, place in places.items() if (learned.moment_weights[place] == 1).all()} == plain
 
 
+@pytest.mark.lengthy
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_compiled_model_gets_the_same_moment_weights():
+    def build_compiled():
+        model = NextWord("none")
+        model.forward = torch.compile(model.forward, backend="aot_eager", dynamic=True)
+        model.eval()(rows[0][:2])  # the compiler then has a graph without any hooks
+        return model
+
+    words = torch.arange(40) % 6
+    rows = words[:, None], (words + 1) % 6
+    settings = study({"auto_rates": True, "learning_rate": 0.0025})
+    _, compiled = train_round(build_compiled, rows, settings)
+    _, eager = train_round(lambda: NextWord("none"), rows, settings)
+    np.testing.assert_allclose(compiled.moment_weights, eager.moment_weights, rtol=1e-3)
+
+
 class Saves:
     """A checkpointer that keeps a checkpoint of every step, and resumes from `start`."""
 

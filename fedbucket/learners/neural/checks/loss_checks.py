@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter, functional
 from torch.overrides import TorchFunctionMode
 
+from fedbucket.learners.neural.autograd_graph import list_graph_nodes
 from fedbucket.learners.neural.data.classes import align_classes
 from fedbucket.learners.neural.data.structures import call_model, list_tensors, map_tensors
 from fedbucket.learners.neural.generators import keep_generators
@@ -99,17 +100,8 @@ def check_loss(task: Task, general: GeneralPath, row: Row, settings: FederationS
 
 def _uses_only_outside_parameters(module: Module, output: Any) -> bool:
     """Return whether an output derives from trainable parameters, but from none of the module's."""
-    parameters = set()
-    seen = set()
-    waiting: list[Any] = [tensor.grad_fn for tensor in list_tensors(output)]
-    while waiting:
-        node = waiting.pop()
-        if node is None or node in seen:
-            continue
-        seen.add(node)
-        if isinstance(getattr(node, "variable", None), Parameter):
-            parameters.add(node.variable)
-        waiting += [earlier for earlier, _ in node.next_functions]
+    leaves = (getattr(node, "variable", None) for node in list_graph_nodes(list_tensors(output)))
+    parameters = {leaf for leaf in leaves if isinstance(leaf, Parameter)}
     return bool(parameters) and parameters.isdisjoint(module.parameters())
 
 

@@ -5,9 +5,8 @@ the example is known not to fit. It is compared with the machine's total memory.
 depend on other examples, so they must not decide.
 """
 
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -20,6 +19,7 @@ from fedbucket.learners.neural.data.structures import call_model, list_tensors, 
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.micro_batch import total_memory
 from fedbucket.learners.neural.per_example.non_raising import ValueCheck
+from fedbucket.learners.neural.torch_internals import run_eagerly
 
 _USABLE_SHARE = 0.75  # of the total memory; the rest is for the weights and the program
 _LARGE_SHARE = 2**-12  # of the usable memory; one operation on a smaller tensor is assumed to fit
@@ -64,9 +64,7 @@ class MemoryMeter(TorchFunctionMode):
     @contextmanager
     def measure(self) -> Iterator[None]:
         """Count the results of torch's operations, and raise MemoryError once they do not fit."""
-        may_be_compiled = "torch._dynamo" in sys.modules  # `set_stance` would import it, which takes seconds
-        stance = torch.compiler.set_stance("force_eager") if may_be_compiled else nullcontext()
-        with stance, self:  # the compiler cannot trace the meter
+        with run_eagerly(), self:  # the compiler cannot trace the meter
             yield
 
     def run(self, loss: Loss | None, inputs: Any, targets: Any) -> bool:
