@@ -69,22 +69,23 @@ def warn_of_setbacks(
     yield from setbacks
 
     pooled = _combine(comparison.pooled, sets)
-    if pooled is not None and _takes_local_epochs(settings):
-        gap = _describe_gap(names, final, pooled, constant)
-        if gap is not None:
-            yield _warn_of_short_training(f"On {rows}, {gap}", settings, has_worsened=bool(setbacks))
+    gap = _describe_gap(names, final, pooled, constant)
+    if gap is not None and _takes_local_epochs(settings):
+        yield _warn_of_short_training(f"On {rows}, {gap}", settings, has_worsened=bool(setbacks))
 
 
 def _takes_local_epochs(settings: FederationSettings) -> bool:
     return not settings.uses_dp and not settings.takes_finished_weights and settings.train.batch_size is not None
 
 
-def _describe_gap(names: Sequence[str], final: Scores, pooled: Scores, constant: Scores | None) -> str | None:
+def _describe_gap(names: Sequence[str], final: Scores, pooled: Scores | None, constant: Scores | None) -> str | None:
     """Return both models' values of the first overall metric, if the pooled model is clearly better in it."""
+    if pooled is None:
+        return None
     overall = [name for name in names if _is_overall_score(name) or is_overall_error(name)]
     auc_gain = gains(final, pooled).get("auc")
-    if auc_gain is not None and auc_gain.high is None:  # with so few events, no rough margin holds either
-        overall.remove("auc")
+    if auc_gain is None or auc_gain.high is None:  # with so few events, no rough margin holds either
+        overall = [name for name in overall if name != "auc"]
     if not overall or not _is_worse_than(overall[0], final, pooled, constant, _MIN_GAP_TO_POOLED):
         return None
     name = overall[0]
