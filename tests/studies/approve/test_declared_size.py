@@ -31,9 +31,11 @@ def propose(grove, size, **sections):
     return settings
 
 
-def judge_rows(grove, settings, rows):
+def judge_rows(grove, settings, rows, with_target=None):
+    lines = [["no,no\n", "yes,yes\n"][row % 2] for row in range(with_target or rows)]
+    lines += ["no,\n"] * (rows - len(lines))
     path = grove.root / "alder/rows.csv"
-    path.write_text("smoker,sick\n" + "".join(["no,no\n", "yes,yes\n"][row % 2] for row in range(rows)))
+    path.write_text("smoker,sick\n" + "".join(lines))
     return judge_table(path, settings.table)
 
 
@@ -59,11 +61,19 @@ def join_again(grove, size, consortium_id=ID):
 
 def test_the_default_covers_all_rows_of_any_card():
     table = SimpleNamespace(holds_out_rows=True, person=None)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedbucket.studies.members.joining.count_labelled_rows", lambda checked, _: checked.rows)
-        for rows in [*range(1, 3000), *range(99_000, 127_000, 97)]:
-            card = count_for_card("rows.csv", SimpleNamespace(rows=rows), table, guarantee=SimpleNamespace())
-            assert round_up_count(rows) <= widen_for_network(card) <= max(1.2 * rows, rows + 25)
+    for rows in [*range(1, 3000), *range(99_000, 127_000, 97)]:
+        card = count_for_card("rows.csv", SimpleNamespace(rows=rows, persons=None), table, guarantee=SimpleNamespace())
+        assert round_up_count(rows) <= widen_for_network(card) <= max(1.2 * rows, rows + 25)
+
+
+@pytest.mark.parametrize("filled", [30, 250, 470, 471])
+def test_the_targets_gaps_move_neither_the_check_nor_the_card(tmp_path, filled):
+    grove = MemberFolders(tmp_path, examples=200)  # an older card, which counted only the rows with a target
+    settings = propose(grove, 470)
+    checked = judge_rows(grove, settings, 497, filled).checked
+    assert checked.without_target == 497 - filled
+    assert describe_size_below_rows(grove.member("alder"), settings, checked).endswith("client.alder.examples=500")
+    assert count_for_card("rows.csv", checked, settings.table, settings.guarantee) == 400
 
 
 @pytest.mark.lengthy
