@@ -1,6 +1,12 @@
-"""Choose how a study reads the value labels of an SPSS or Stata file. A started study keeps its reading.
+"""Choose how a study reads a site's cells. A started study keeps its reading, or rows would cross the hold-out.
 
-| The study | A labelled number is read |
+| The study | Twins, such as 1 and 1.0, are read |
+|---|---|
+| is private | alike |
+| is exact | alike, unless both are listed (`twin_levels`) |
+| began before fedbucket 0.12.0 | as they are written (`reading_version = 1`) |
+
+| The study | A labelled number of an SPSS or Stata file is read |
 |---|---|
 | is private | by its label alone, unless the site declares `fixed_codes` |
 | is exact | as with `fixed_codes` |
@@ -14,6 +20,7 @@ begins instead.
 import logging
 from contextlib import suppress
 from pathlib import PurePath
+from typing import TypeVar
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, find
@@ -21,10 +28,12 @@ from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, FileFormat
 from fedbucket.protocol.stores import Store
 from fedbucket.tables.formats.workbooks import STATISTICAL
+from fedbucket.tables.rows.respelling import with_twin_levels
 
 log = logging.getLogger(__name__)
 
 _MAY_HAVE_LABELS = ("", *STATISTICAL)  # the suffixes of `data`; a folder has none
+_Mark = TypeVar("_Mark", bound=Document)
 
 
 class StartedReading(Document):
@@ -33,12 +42,24 @@ class StartedReading(Document):
     by_label: bool = False
 
 
+class ReadingVersion(Document):
+    """`S/decisions/reading.json` and `approvals/S/reading.json`: the `reading_version` of the study S."""
+
+    version: int
+
+
 def keep_started_reading(client: ClientSettings, settings: FederationSettings, state: Store | None) -> ClientSettings:
     """Return the client's settings with the reading of the study's first release. Call it before that release."""
     client = with_exact_reading(client, settings)
-    if state is None or not may_have_labels(client, settings):
+    if state is None or settings.table is None:
         return client
-    reading = _find_or_mark(settings.name, state)
+    study = settings.name
+    current = ReadingVersion(version=(client.file or FileFormat()).reading_version)
+    first = _find_or_mark(state, study, str(keys.FirstReading(study)), current)
+    client = with_reading_version(client, first)
+    if not may_have_labels(client, settings):
+        return client
+    reading = _find_or_mark(state, study, str(keys.LabelledNumbers(study)), StartedReading(by_label=True))
     if reading is not None:
         return client if reading.by_label else with_reading_by_code(client)
     if PurePath(client.data).suffix:
@@ -48,24 +69,29 @@ def keep_started_reading(client: ClientSettings, settings: FederationSettings, s
     return without_labelled_numbers(client)
 
 
-def _find_or_mark(study: str, state: Store) -> StartedReading | None:
+def _find_or_mark(state: Store, study: str, key: str, mark: _Mark) -> _Mark | None:
     """Return the study's mark, after writing it if nothing is released yet; None if the study began without one."""
-    mark = str(keys.LabelledNumbers(study))
-    reading = find(state, mark, StartedReading)
+    reading = find(state, key, type(mark))
     if reading is not None:
         return reading
     releases = [keys.parse(info.key) for info in state.list(keys.releases(study))]
-    if not any(isinstance(key, keys.Release) and not key.withdrawn for key in releases):
+    if not any(isinstance(release, keys.Release) and not release.withdrawn for release in releases):
         with suppress(AlreadyExists):
-            state.create(mark, StartedReading(by_label=True).to_bytes())
-    return find(state, mark, StartedReading)  # another process may have written both since the first check
+            state.create(key, mark.to_bytes())
+    return find(state, key, type(mark))  # another process may have written both since the first check
 
 
 def is_reading_of(started: ClientSettings, client: ClientSettings) -> bool:
     """Return whether `keep_started_reading` can have returned `started` for these settings."""
+    started = _without_spelling_rules(started)
+    client = _without_spelling_rules(client)
     exact = _declare(client, fixed_codes=True)
     earliest = (without_labelled_numbers(client), without_labelled_numbers(exact))
     return started in (client, exact, with_reading_by_code(client), *earliest)
+
+
+def _without_spelling_rules(client: ClientSettings) -> ClientSettings:
+    return _declare(client, twin_levels=False, reading_version=1)
 
 
 def may_have_labels(client: ClientSettings, settings: FederationSettings) -> bool:
@@ -75,10 +101,23 @@ def may_have_labels(client: ClientSettings, settings: FederationSettings) -> boo
 
 
 def with_exact_reading(client: ClientSettings, settings: FederationSettings) -> ClientSettings:
-    """Return the client's settings with `fixed_codes` if the study has no differential privacy, and else unchanged."""
-    if settings.uses_dp or not may_have_labels(client, settings):
+    """Return the client's settings with `fixed_codes` and `twin_levels`, as far as an exact study needs them."""
+    if settings.table is None:
         return client
-    return _declare(client, fixed_codes=True)
+    declared = client.file or FileFormat()
+    if settings.uses_dp:  # the coordinator could choose twin levels, so the site's own setting does not count either
+        return _declare(client, twin_levels=False) if declared.twin_levels else client
+    if with_twin_levels(declared, settings.table).twin_levels:
+        client = _declare(client, twin_levels=True)
+    return _declare(client, fixed_codes=True) if may_have_labels(client, settings) else client
+
+
+def with_reading_version(client: ClientSettings, mark: ReadingVersion | None) -> ClientSettings:
+    """Return the client's settings with a study's `reading_version`. Only the first version left no mark."""
+    version = mark.version if mark else 1
+    if version == (client.file or FileFormat()).reading_version:
+        return client
+    return _declare(client, reading_version=version)
 
 
 def with_reading_by_code(client: ClientSettings) -> ClientSettings:
@@ -91,6 +130,6 @@ def without_labelled_numbers(client: ClientSettings) -> ClientSettings:
     return _declare(client, labelled_numbers=False, filler_labels=True)
 
 
-def _declare(client: ClientSettings, **settings: bool) -> ClientSettings:
+def _declare(client: ClientSettings, **settings: int) -> ClientSettings:
     declared = (client.file or FileFormat()).model_copy(update=settings)
     return client.model_copy(update={"file": declared})

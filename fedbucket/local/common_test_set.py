@@ -7,7 +7,7 @@ from pathlib import PurePath
 
 from fedbucket.client.data import data_source
 from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings import FileFormat, Table
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
@@ -15,6 +15,7 @@ from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.formats.sources import Source, with_fixed_codes
 from fedbucket.tables.formats.workbooks import STATISTICAL
+from fedbucket.tables.rows.respelling import with_twin_levels
 
 
 def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None:
@@ -26,10 +27,13 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
     source = data_source(federation.path, local.test, download_folder)
     has_fixed_sites = any(client.file and client.file.fixed_codes for client in federation.clients.values())
     reads_codes = has_fixed_sites or not federation.settings.uses_dp
+    declared = local.file or FileFormat()
+    if federation.settings.table is not None and not federation.settings.uses_dp:
+        declared = with_twin_levels(declared, federation.settings.table)
     if reads_codes and PurePath(local.test).suffix.lower() in STATISTICAL:  # read it as the sites' files are read
-        return with_fixed_codes(Source.of(source, local.file))
-    if local.file:
-        return Source.of(source, local.file)
+        return with_fixed_codes(Source.of(source, declared))
+    if local.file or declared.twin_levels:
+        return Source.of(source, declared)
     return source
 
 

@@ -18,6 +18,7 @@ from fedbucket.tables.formats.raw import RawColumn, count_days, typed_text
 from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.formats.sources import RawBlock, tidy_names
 from fedbucket.tables.rows.parsing import parse_raw
+from fedbucket.tables.rows.respelling import respell_text_block, with_twin_levels
 
 _BLOCK_ROWS = 50_000
 
@@ -33,16 +34,17 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
     if len(lengths) > 1:
         raise TaskError(f"expected columns of one length, got lengths from {min(lengths)} to {max(lengths)}")
     row_count = lengths.pop()
+    declared = with_twin_levels(FileFormat(), table)
     for start in range(0, row_count, _BLOCK_ROWS):
         block = {
             name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS], table.version)
             for name, values in columns.items()
         }
         if table.version == 1:  # the older schema version takes cells as text, without parsing them first
-            yield block
+            yield respell_text_block(table, block, declared)
         else:
             raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, separator="")
-            yield parse_raw(table.columns, raw, FileFormat())
+            yield parse_raw(table.columns, raw, declared)
 
 
 @contextmanager

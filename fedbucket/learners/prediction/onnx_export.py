@@ -170,7 +170,7 @@ def _index_spellings(name: str, column: Category, version: int, declared: FileFo
     spellings = _list_spellings(name, column, version, declared)
     if version > 1:
         block = RawBlock({name: RawColumn(spellings)}, separator="")  # a file's separator affects only numbers
-        parsed = parse_raw({name: column}, block, declared)
+        parsed = parse_raw({name: column}, block, declared.model_copy(update={"twin_levels": True}))
         indices = parse_level_indices(column, parsed[name])
     else:
         indices = parse_level_indices(column, spellings)

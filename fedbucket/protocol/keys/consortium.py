@@ -253,6 +253,14 @@ class ApprovedLabels(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class ApprovedReading(BaseKey):
+    """In a client's approval store: the `reading_version` with which the approver reviewed a study."""
+
+    pattern = "{federation}/approvals/reading.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
 class TableApproval(BaseKey):
     """In a client's approval store: a table that a person has reviewed for a study. `number` counts from 1."""
 
@@ -336,6 +344,7 @@ ConsortiumKey = (
     | KeptCodes
     | ApprovedCodes
     | ApprovedLabels
+    | ApprovedReading
     | TableApproval
     | ApprovedDeclarations
     | ReleasedDeclarations

@@ -24,6 +24,14 @@ class LabelledNumbers(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class FirstReading(BaseKey):
+    """The `reading_version` with which the client has read its table since the study's first round."""
+
+    pattern = "{federation}/decisions/reading.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
 class Release(BaseKey):
     """The bytes of a client's answer to a round (an update or a withdrawal), stored before they are uploaded.
 
@@ -155,6 +163,7 @@ class SharedNoise(BaseKey):
 PrivateStateKey = (
     Agreed
     | LabelledNumbers
+    | FirstReading
     | Release
     | Unmasked
     | Fetched

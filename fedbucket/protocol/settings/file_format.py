@@ -59,6 +59,10 @@ class FileFormat(Document):
     """Whether such a file's codes come from a fixed codebook. Only then does a private study look at them."""
     filler_labels: bool = Field(default=False, exclude_if=lambda are_read: not are_read)
     """Whether a filler between a scale's labelled points, such as "..", is read like any label despite fixed codes."""
+    twin_levels: bool = Field(default=False, exclude_if=lambda are_apart: not are_apart)
+    """Whether two listed spellings of one value, such as 250 and 250.0, stay apart. Only an exact study sets it."""
+    reading_version: Literal[1, 2] = Field(2, exclude_if=lambda version: version == 2)
+    """The rules for cells. A study that was approved or begun before fedbucket 0.12.0 sets 1 (`started_reading`)."""
     written_as: Writing | None = Field(None, exclude_if=absent_unless_used)
     decimal: Literal[".", ","] | None = None
     thousands: Literal["", ".", ",", " ", "'"] | None = None

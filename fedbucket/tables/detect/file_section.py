@@ -12,7 +12,7 @@ from fedbucket.protocol.settings.client import DEFAULT_TABLE
 from fedbucket.protocol.visible import is_visible
 
 # A study may add these settings to a site's own, for itself alone. Written into client.toml, they would apply to all.
-_STUDY_READING = frozenset({"fixed_codes", "filler_labels"})
+STUDY_READING = frozenset({"fixed_codes", "filler_labels", "twin_levels", "reading_version"})
 
 
 def toml_value(value: Any) -> str:
@@ -49,7 +49,7 @@ def format_declaration(declared: FileFormat, *, has_fixed_codes: bool = False) -
 
     `fixed_codes` is written only with `has_fixed_codes`.
     """
-    content = declared.model_dump(exclude=set(_STUDY_READING), exclude_defaults=True)
+    content = declared.model_dump(exclude=set(STUDY_READING), exclude_defaults=True)
     if has_fixed_codes:
         content["fixed_codes"] = True
     columns = content.pop("columns", {})
@@ -79,7 +79,7 @@ def update_declaration(text: str, declared: FileFormat, table: str = DEFAULT_TAB
     Only settings that differ from the defaults are written. Comments and all other settings are kept.
     """
     document: Any = tomlkit.parse(text)
-    non_defaults = declared.model_dump(mode="json", exclude=set(_STUDY_READING), exclude_defaults=True)
+    non_defaults = declared.model_dump(mode="json", exclude=set(STUDY_READING), exclude_defaults=True)
     if table != DEFAULT_TABLE:
         _merge(document["tables"][table], {"file": non_defaults})
         return tomlkit.dumps(document)
