@@ -24,6 +24,7 @@ from fedbucket.protocol.settings.self_tuning import (
     has_fixed_tuning,
     should_self_tune,
 )
+from fedbucket.tables.schema.twin_codes import warn_of_twin_levels
 
 _NO_DP = "This study has no differential privacy."
 
@@ -116,9 +117,9 @@ def warn_of_fixed_clipping(settings: FederationSettings, classes: int | None) ->
 
 
 def list_setting_notices(settings: FederationSettings) -> list[Notice]:
-    """Return the warnings of superseded methods, and of settings that have no effect."""
+    """Return the warnings of superseded methods, of settings that have no effect, and of twin levels."""
     unused = [Notice("unused-settings", text) for text in unused_settings(settings)]
-    return [*warn_of_superseded(settings), *unused]
+    return [*warn_of_superseded(settings), *unused, *warn_of_twin_levels(settings)]
 
 
 def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Iterator[Notice]:

@@ -1,0 +1,105 @@
+"""Codes such as 250 and 250.0, and dates such as 20240304.0, through the commands of a consortium and a local run."""
+
+import json
+import shutil
+
+import pytest
+
+from fedbucket.protocol import keys
+from fedbucket.tables.rows import parsing
+from tests.support.studies.parties import Parties
+
+pytestmark = pytest.mark.lengthy
+
+SITES = ("north", "south")
+CODEBOOK = "name,type,levels\ncode,category,{levels}\nday,date,\ndied,category,0; 1\n"
+CODES = ["250", "250", "250.0", "401"] * 50
+ROWS = "code,day,died\n" + "".join(f"{code},20240304.0,{row % 3 % 2}\n" for row, code in enumerate(CODES))
+
+
+def form_consortium(root, levels="250; 250.0; 401", options=""):
+    """Return the parties, and what `new` has printed."""
+    parties = Parties(root)
+    (root / "parent/codebook.csv").write_text(CODEBOOK.format(levels=levels))
+    drafted = parties.run("parent", f"new first --dictionary codebook.csv --target died {options}")
+    parties.parent("invite first/federation.toml --name cardio --yes")
+    for more, site in enumerate(SITES):
+        (root / site).mkdir()
+        (root / site / "rows.csv").write_text(ROWS + "401,20240305.0,1\n" * more)
+    parties.admit(*SITES)
+    return parties, drafted
+
+
+def start(parties, options=""):
+    parties.parent(f"start first/federation.toml --purpose Test --yes {options}")
+    parties.poll(*SITES)
+    return parties.approve("first", *SITES)
+
+
+def finish(parties):
+    for _ in range(40):
+        parties.poll(*SITES)
+        if any(parties.store.list(str(keys.Finished("cardio.first")))):
+            return
+    raise AssertionError("the study did not finish")
+
+
+@pytest.fixture
+def readings(monkeypatch):
+    """For each block that is parsed, whether its dates were read, and how many distinct codes it has."""
+    seen = set()
+    parse_raw = parsing.parse_raw
+
+    def record(columns, raw, declared):
+        block = parse_raw(columns, raw, declared)
+        seen.add((bool((block["day"].values > 0).all()), len(set(block["code"].values.tolist()))))
+        return block
+
+    monkeypatch.setattr(parsing, "parse_raw", record)
+    return seen
+
+
+def test_start_refuses_twin_levels_under_privacy(tmp_path):
+    parties, drafted = form_consortium(tmp_path)
+    assert "'250' and '250.0'" in drafted
+    assert "'c250.0'" in parties.parent("start first/federation.toml --purpose Test --yes", status=1)
+    assert not any(parties.store.list(str(keys.Settings("cardio.first"))))
+
+
+def test_a_site_does_not_rely_on_that_refusal(tmp_path, monkeypatch, readings):
+    monkeypatch.setattr("fedbucket.studies.propose.start._require_distinct_levels", lambda *_: None)
+    parties, _ = form_consortium(tmp_path)
+    assert "which are read as one level" in start(parties, "--statistics")
+    finish(parties)
+    assert readings == {(True, 2)}
+
+
+def test_an_exact_study_keeps_listed_twins_apart(tmp_path, readings):
+    parties, drafted = form_consortium(tmp_path, options="--model glm --no-privacy")
+    assert "'250' and '250.0'" in drafted
+    readings.clear()  # of the draft's made-up rows
+    assert "'250' and '250.0' here, which are read as two" in start(parties, "--statistics")
+    finish(parties)
+    assert readings == {(True, 3)}
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_an_earlier_approval_keeps_its_reading(tmp_path, readings, is_earlier):
+    parties, _ = form_consortium(tmp_path, "250; 401")
+    start(parties, "--statistics")
+    if is_earlier:
+        for site in SITES:
+            (mark,) = (tmp_path / site).rglob("approvals/first/reading.json")
+            mark.unlink()
+    readings.clear()
+    report = json.loads(parties.run("north", "check client.toml --json", status=int(is_earlier)))
+    finish(parties)
+    assert report["columns"]["day"]["unreadable"] == (200 if is_earlier else 0)
+    assert readings == {(not is_earlier, 2)}
+
+
+def test_new_names_twins_in_a_file(tmp_path):
+    parties = Parties(tmp_path)
+    (tmp_path / "parent/a.csv").write_text(ROWS.replace("401", "V45"))
+    shutil.copy(tmp_path / "parent/a.csv", tmp_path / "parent/b.csv")
+    assert "'250' and '250.0' in a.csv" in parties.run("parent", "new first --from a.csv --from b.csv --target died")
