@@ -84,7 +84,11 @@ def _make_convertible(column: Any) -> Any:
     if hasattr(column, "sparse"):
         return column.sparse.to_dense()
     try:
-        needs_text = isinstance(pa.array(column).type, pa.ExtensionType)  # such as periods or intervals
+        arrow_type = pa.array(column).type
+        # Arrow would convert all cells to the first one's type, so that one date turns every number into a date.
+        is_mixed = sys.modules["pandas"].api.types.infer_dtype(column) in ("mixed", "mixed-integer")
+        is_extension = isinstance(arrow_type, pa.ExtensionType)  # such as periods or intervals
+        needs_text = is_extension or (is_mixed and not pa.types.is_nested(arrow_type))
     except (pa.ArrowException, OverflowError):  # such as mixed types, or integers beyond 64 bits
         needs_text = True
     if needs_text:
