@@ -51,7 +51,10 @@ def _cast_to_text(path: Path, name: str, column: arrow.ChunkedArray) -> list[str
     if arrow.types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
     try:
-        cells = column.cast(arrow.string()).to_pylist()
-        return [cell or "" for cell in cells]  # a null cell is None
+        is_binary = arrow.types.is_binary(column.type) or arrow.types.is_large_binary(column.type)
+        if not is_binary:
+            column = column.cast(arrow.string())
+        cells = column.cast(arrow.large_binary()).to_pylist()
+        return [(cell or b"").decode(errors="replace") for cell in cells]  # a null cell is None
     except arrow.ArrowException as error:
         raise TaskError(f"{path}: expected numbers, strings or dates in {name!r}, got {column.type}") from error

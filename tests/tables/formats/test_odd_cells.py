@@ -1,0 +1,140 @@
+"""An odd cell makes no file unreadable, changes no other cell, and adds no column."""
+
+from datetime import datetime
+
+import numpy as np
+import openpyxl
+import pandas as pd
+import pyarrow as pa
+import pyreadstat
+import pytest
+from pyarrow import parquet
+
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.checks.repeats import find_repeats
+from fedbucket.tables.checks.verdict import judge_table
+from fedbucket.tables.formats.sources import Source, read_names, read_raw
+from tests.support.data.tables import NUMERIC, table_of
+from tests.support.data.workbooks import write_workbook
+
+TABLE = table_of({"age": NUMERIC}, skip_empty_lines=True)
+ROWS = {"age": [30.0, 40.0, None, None], "y": [0.0, 1.0, None, None]}  # the last row is an empty line
+BAD_BYTES = b"X\x81\xffX"
+WRITERS = {".sav": pyreadstat.write_sav, ".dta": pyreadstat.write_dta, ".xpt": pyreadstat.write_xport}
+
+
+def read(source, name):
+    return [cell for block in read_raw(source, [name], skip_empty=True) for cell in block.columns[name].texts()]
+
+
+def require_readable(path):
+    assert read(path, "age") == ["30", "40", ""]
+    verdict = judge_table(path, TABLE)
+    assert (verdict.problems, verdict.checked.rows) == ([], 3)
+    assert find_repeats(path, None, TABLE.columns) == []
+
+
+def spoil(path):
+    assert path.read_bytes().count(b"XXXX") == 1
+    path.write_bytes(path.read_bytes().replace(b"XXXX", BAD_BYTES))
+
+
+@pytest.mark.parametrize("odd", [1e15, -1e15, 1e70])
+@pytest.mark.parametrize(
+    ("suffix", "form", "stored"),
+    [
+        (".sav", "DATE11", 1.37e10),
+        (".sav", "DATETIME20", 1.37e10 + 0.75),
+        (".sav", "TIME8", 4000.5),
+        (".dta", "%td", 20000.0),
+        (".dta", "%tc", 1.6e12 + 750),
+        (".xpt", "DATE9", 20000.0),
+        (".xpt", "DATETIME", 1.6e9),
+    ],
+)
+def test_a_date_outside_the_calendar_is_only_one_cell(tmp_path, suffix, form, stored, odd):
+    path = tmp_path / f"rows{suffix}"
+
+    def write(third):
+        frame = pd.DataFrame({**ROWS, "key": [stored, stored / 2, third, None]})  # `check` reads such a name
+        WRITERS[suffix](frame.iloc[[3, 0, 1, 2]], str(path), variable_format={"key": form})
+
+    write(stored)
+    expected = read(path, "key")[:2]
+    write(odd)
+    require_readable(path)
+    assert read(path, "key") == [*expected, "invalid date"]
+
+
+def test_a_column_may_have_only_invalid_dates(tmp_path):
+    frame = pd.DataFrame({**ROWS, "seen": [np.inf, 1e15, 1e15, None]})
+    pyreadstat.write_sav(frame, str(tmp_path / "rows.sav"), variable_format={"seen": "DATE11"})
+    assert read(tmp_path / "rows.sav", "seen") == ["invalid date"] * 3
+
+
+@pytest.mark.parametrize("kind", ["object", "category"])
+@pytest.mark.parametrize("version", [114, 117, 118])
+def test_a_badly_encoded_text_in_stata_is_only_one_cell(tmp_path, version, kind):
+    path = tmp_path / "rows.dta"
+    names = pd.Series(["café", "Müller", "XXXX", "" if kind == "object" else None], dtype=kind)
+    pd.DataFrame({**ROWS, "name": names}).to_stata(path, write_index=False, version=version)
+    spoil(path)
+    require_readable(path)
+    *good, bad = read(path, "name")
+    assert good == ["café", "Müller"]
+    assert "�" in bad
+
+
+def test_a_badly_encoded_text_in_spss_is_only_one_cell(tmp_path):
+    path = tmp_path / "rows.sav"
+    pyreadstat.write_sav(pd.DataFrame({**ROWS, "größe": ["café", "Пётр", "XXXX", ""]}), str(path))
+    spoil(path)
+    require_readable(path)
+    assert read(path, "größe") == ["café", "Пётр", "X��X"]
+
+
+def test_a_badly_encoded_label_in_spss_needs_a_declared_encoding(tmp_path):
+    path = tmp_path / "rows.sav"
+    pyreadstat.write_sav(pd.DataFrame(ROWS), str(path), variable_value_labels={"y": {0: "é", 1: "XXXX"}})
+    spoil(path)
+    with pytest.raises(TaskError, match="declare `encoding`"):
+        read(path, "y")
+    assert read(Source.of(path, FileFormat(encoding="utf-8")), "y") == ["é", "X��X"]
+
+
+@pytest.mark.parametrize("suffix", WRITERS)
+def test_a_damaged_file_is_still_refused(tmp_path, suffix):
+    (tmp_path / f"rows{suffix}").write_bytes(b"no table" * 50)
+    with pytest.raises(TaskError, match="intact"):
+        read(tmp_path / f"rows{suffix}", "age")
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("kind", [pa.binary(), pa.string()])
+def test_a_badly_encoded_text_in_parquet_is_only_one_cell(tmp_path, version, kind):
+    names = pa.array([b"a", BAD_BYTES]).view(kind)
+    parquet.write_table(pa.table({"age": [30, 40], "y": [0, 1], "name": names}), tmp_path / "rows.parquet")
+    assert judge_table(tmp_path / "rows.parquet", table_of({"age": NUMERIC}, version=version)).checked.rows == 2
+
+
+def test_a_remark_beside_a_sheets_table_adds_no_column(tmp_path):
+    path = tmp_path / "rows.ods"
+    write_workbook(path, {"rows": [["", "age", "y"], ["a", 30.0, 0.0], ["b", 40.0, 1.0, "checked"]]})
+    assert read_names(path) == ["column 1", "age", "y"]
+    assert judge_table(path, table_of({"column 4": NUMERIC})).checked.missing_columns == ("column 4",)
+    assert read(Source.of(path, FileFormat(reading_version=1)), "column 4") == ["", "checked"]
+
+
+@pytest.mark.parametrize(("form", "is_refused"), [("yyyy-mm-dd", False), ("[h]:mm:ss", True)])
+def test_a_huge_number_in_a_sheet_is_refused_only_as_a_duration(tmp_path, form, is_refused):
+    book = openpyxl.Workbook()
+    for row in [["age", "seen"], [30, datetime(2024, 3, 4)], [40, 1e12]]:
+        book.active.append(row)
+    book.active["B3"].number_format = form
+    book.save(tmp_path / "rows.xlsx")
+    if is_refused:
+        with pytest.raises(TaskError, match="format it as a number"):
+            read(tmp_path / "rows.xlsx", "age")
+    else:
+        assert read(tmp_path / "rows.xlsx", "age") == ["30", "40"]
