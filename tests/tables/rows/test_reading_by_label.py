@@ -103,6 +103,14 @@ def test_neighbouring_files_differ_in_one_row_as_read(tmp_path):
     assert count_changed_tables(400, open_cells) == 0
 
 
+@pytest.mark.parametrize(("reading_version", "amount", "level"), [(2, 80, 1), (1, None, 2)])
+def test_only_a_new_study_reads_years_of_age_and_over(reading_version, amount, level):
+    label = "80 years of age and over"
+    assert read_number(3, label, declared={"reading_version": reading_version}) == amount
+    ages = Category(kind="category", levels=("79", "80"))
+    assert parse(ages, LabelledCells([3.0], {3: label}), reading_version=reading_version).values.tolist() == [level]
+
+
 @pytest.mark.parametrize(
     ("label", "amount"),
     [("250", 250), ("none", 0), ("eight or more", 8), ("85 years and over", 85), ("4. 8+", 8), ("at least 3", 3)],
