@@ -9,6 +9,7 @@ from fedbucket.protocol.errors import LimitExceeded, TaskError
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.detect.layout import _find_sheet
 from fedbucket.tables.formats import sheet_extent
+from fedbucket.tables.formats.sources import read_names
 from fedbucket.tables.formats.workbooks import read_sheet
 from fedbucket.tables.schema.width import check_shared_column_count
 
@@ -46,10 +47,16 @@ def test_stray_cell_is_found_if_every_cell_names_its_position(tmp_path):
         read_sheet(write_excel(tmp_path / "a.xlsx", first=rows), None)
 
 
-def test_stray_cell_beside_a_short_table_is_named_by_its_column(tmp_path):
+def test_stray_cell_beside_a_short_table_adds_no_column(tmp_path):
     path = write_excel(tmp_path / "a.xlsx", first=f'{TABLE}<row><c r="XFD4"><v>1</v></c></row>')
+    assert len(read_names(path)) == 2
+
+
+def test_stray_cell_in_a_sheets_export_is_named_by_its_column(tmp_path):
+    padding = "," * 16_382
+    (tmp_path / "a.csv").write_text(f"a,b{padding}\n1,2{padding}1\n")
     with pytest.raises(TaskError, match="stray cell in the last column, XFD"):
-        check_shared_column_count([path])
+        check_shared_column_count([tmp_path / "a.csv"])
 
 
 def test_cell_that_is_only_formatted_is_no_stray(tmp_path):

@@ -93,7 +93,12 @@ def test_codes_that_may_be_one_number_get_a_warning(tmp_path, other, reading):
     assert f"'250.1' and '250.10', which are read as {reading}" in propose(sites).doubtful["code"]
 
 
-@pytest.mark.parametrize("codes", [("1", "1.0"), ("250.1", "250.11"), ("7", "007"), ("1", "1,000")])
+def test_twins_get_a_warning_only_within_one_file(tmp_path):
+    assert "'1' and '1.0' in 0.csv" in propose(write_sites(tmp_path, ["1", "1.0", "V45", "E11"])).doubtful["code"]
+    assert not propose(write_sites(tmp_path, ["1", "V45", "E11"], ["1.0", "V45", "E11"])).doubtful
+
+
+@pytest.mark.parametrize("codes", [("250.1", "250.11"), ("7", "007"), ("1", "1,000")])
 def test_clear_codes_get_no_warning(tmp_path, codes):
     assert not propose(write_sites(tmp_path, [*codes, "V45", "E11"])).doubtful
 
