@@ -48,7 +48,7 @@ WRITERS = {
     "frame": lambda frame, path: path.write_bytes(format_frame(frame, "data")),
 }
 VERSION_1_FILES = ("rows.csv", "german.csv", "rows.parquet")
-EXCEPTIONS = {  # docs/concepts/privacy.md names exactly these, beside codes that number the values
+EXCEPTIONS = {  # docs/concepts/privacy.md names exactly these, beside numbered codes and queries
     "whole numbers above 2⁵³": lambda case: case.column == "huge identifiers",
     "Booleans": lambda case: case.column == "Booleans" and (case.place == "concat" or case.file == "rows.parquet"),
     "durations": lambda case: case.column == "durations",
