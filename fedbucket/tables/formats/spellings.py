@@ -29,6 +29,8 @@ def plain_spelling(cell: str) -> str:
     Example:
         [plain_spelling(cell) for cell in ("1.0", "2024-03-04T00:00:00.000", "1.50")] == ["1", "2024-03-04", "1.50"]
     """
+    if cell.isdigit():  # a fast path, which most identifiers take
+        return cell
     variant = _VARIANT.fullmatch(cell)
     if variant is None:
         return cell
