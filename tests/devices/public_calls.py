@@ -226,6 +226,16 @@ def test_personalize(gpu, kind, has_data_on_gpu):
     compare_with_cpu(gpu, report)
 
 
+@pytest.mark.parametrize("has_inputs_on_gpu", [False, True])
+def test_inputs_and_labels_on_different_devices(gpu, has_inputs_on_gpu):
+    def report(device):
+        model, (inputs, labels), loss = make_problem("weighted", device, "cpu")
+        data = (inputs.to(device), labels) if has_inputs_on_gpu else (inputs, labels.to(device))
+        return fedbucket.personalize(model, data, loss).state_dict()
+
+    compare_with_cpu(gpu, report)
+
+
 def read_figures(run):
     """Return a run's measured values, the scores of its baselines, and how often it has each kind of notice."""
     return {
