@@ -80,7 +80,7 @@ def warn_of_autocast(call: str, settings: FederationSettings | None = None) -> l
     if asked <= {torch.bfloat16 if uses_bfloat16 else torch.float32}:
         return []
 
-    remedy = "For another precision, enter autocast within the model's forward()."
+    remedy = "Without privacy, you can enter autocast within the model's forward()."
     if settings is None:
         remedy += ' A real FedAvg study can also set precision = "bfloat16" under [train].'
     elif settings.protects_examples:

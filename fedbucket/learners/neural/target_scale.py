@@ -16,6 +16,7 @@ from torch.utils.data import Dataset, Subset
 
 from fedbucket.learners.neural.data.collation import collate_examples
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.master_weights import is_16_bit
 from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.risks import find_scores
 from fedbucket.learners.neural.task import Task
@@ -102,9 +103,15 @@ def find_output_layer(task: Task, module: nn.Module, dataset: Dataset[Any], devi
     if not isinstance(output, Tensor):
         return None
     for candidate, own_output in outputs.items():
-        if own_output.data_ptr() == output.data_ptr() and own_output.numel() == output.numel():
+        if own_output.numel() == output.numel() and _is_same_output(own_output, output):
             return cast(OutputLayer, candidate)
     return None
+
+
+def _is_same_output(own_output: Tensor, output: Tensor) -> bool:
+    if is_16_bit(own_output) and not is_16_bit(output):  # widening has copied it
+        return torch.equal(own_output.flatten().to(output), output.flatten())
+    return own_output.data_ptr() == output.data_ptr()
 
 
 def _has_zero_loss(task: Task, perfect_output: Tensor, targets: Tensor) -> bool:

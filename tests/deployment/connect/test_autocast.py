@@ -1,5 +1,7 @@
 """A script's own autocast changes no result, and is as it was afterwards."""
 
+import math
+import warnings
 from contextlib import nullcontext
 
 import pytest
@@ -111,3 +113,45 @@ def test_autocast_still_works_after_an_error():
     nn.init.zeros_(layer.weight)
     with torch.autocast("cpu"):  # the end of the first block must have dropped the weight's cast
         assert torch.equal(layer(torch.ones(2)), layer.bias.bfloat16())
+
+
+class HalfOutput(nn.Module):
+    def __init__(self, is_widened):
+        super().__init__()
+        self.layer = nn.Linear(4, 1)
+        self.is_widened = is_widened
+
+    def forward(self, inputs):
+        with torch.autocast("cpu", torch.bfloat16):
+            output = self.layer(inputs)
+        return output.float() if self.is_widened else output
+
+
+def rehearse_half(model, data, loss):
+    torch.manual_seed(0)
+    options = {"epsilon": None, "local_epochs": 1, "rounds": 3, "baselines": False, "quiet": True}
+    with warnings.catch_warnings(action="ignore", category=fedbucket.StudyWarning):
+        return fedbucket.simulate(model, data, loss, sites=2, test=data, **options)
+
+
+def test_the_loss_of_16_bit_outputs_is_measured_in_float32():
+    inputs = torch.randn(500, 4, generator=torch.Generator().manual_seed(0))
+    events = (torch.arange(500) < 5).float()[:, None]
+    model = HalfOutput(is_widened=False)
+    model.layer.bias.data.fill_(-4.6)
+    run = rehearse_half(model, (inputs, events), nn.BCEWithLogitsLoss())
+    measured = run.summary["metrics"]
+    true_loss = nn.functional.binary_cross_entropy_with_logits(run.model()(inputs).float(), events).item()
+    assert measured["federated"]["loss"] == pytest.approx(true_loss, rel=1e-3)
+    assert measured["constant"]["loss"] == pytest.approx(-0.01 * math.log(0.01) - 0.99 * math.log(0.99), rel=1e-3)
+
+
+@pytest.mark.parametrize("is_widened", [False, True])
+def test_a_model_with_its_own_autocast_reaches_large_targets(is_widened):
+    inputs = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
+
+    def loss(output, targets):
+        return nn.functional.mse_loss(output.float(), targets)
+
+    run = rehearse_half(HalfOutput(is_widened), (inputs, 770 + 120 * inputs[:, :1]), loss)
+    assert run.model().layer.bias.item() == pytest.approx(770, rel=0.1)

@@ -31,6 +31,7 @@ from fedbucket.learners.neural.data.structures import (
     to_device,
 )
 from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.master_weights import is_16_bit
 from fedbucket.learners.neural.metrics.scored_batches import load_scored_batches, rejoin_parts
 from fedbucket.learners.neural.metrics.shape_groups import (
     Predicted,
@@ -207,6 +208,7 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
     """Yield each batch with the model's output, in evaluation mode; raises TaskError."""
     require_non_empty_split(task, dataset)
     module.to(device).eval()
+    has_16_bit_weights = any(map(is_16_bit, module.parameters()))
 
     def run(batch: Batch) -> Any:
         with torch.no_grad():
@@ -216,6 +218,11 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
                 f"{task.path}: model() gives a {type(output).__name__}, expected a tensor, or a dict or tuple of "
                 "tensors, as metrics(output, target) takes it"
             )
+        # In 16 bits, a loss such as that of a rare event is far too low. But the loss of a 16-bit model may hold 16-bit
+        # tensors, and is known to accept float32 only if it gets such targets.
+        has_float32_targets = any(target.dtype == torch.float32 for target in list_tensors(batch.targets))
+        if any(map(is_16_bit, list_tensors(output))) and (has_float32_targets or not has_16_bit_weights):
+            return map_tensors(lambda tensor: tensor.float() if is_16_bit(tensor) else tensor, output)
         return output
 
     with task.blamed("evaluation"):
