@@ -191,7 +191,7 @@ def _describe_updates(settings: FederationSettings) -> SummaryLine:
         if settings.table is None and can_fit_scales(settings):
             notes += ("If the model has a Standardize layer, the first ones are exact histograms of its inputs.",)
         if allows_moment_weights(settings):
-            notes += ("They also hold the sizes of our gradients, which doubles the uploads.",)
+            notes += ("Model updates also hold the sizes of our gradients, which doubles the uploads.",)
         if follows_version_2(settings) and has_unequal_steps(settings):
             notes += (f"A site below the mean size repeats its rows, for up to {MAX_REPEATS} times the work.",)
         if settings.uses_sums:

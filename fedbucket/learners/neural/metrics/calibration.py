@@ -14,6 +14,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.wording import join_first_few
 
 _CALIBRATED_ODDS_RATIO = 1.25  # odds treat both outcomes alike; for a rare event, this is a ratio of counts
+_RECALIBRATE = "Recalibrate it with fedbucket.personalize(), by a loss without class weights,"
 _CLEAR_DIFFERENCE = 3  # standard deviations of a count
 
 
@@ -70,7 +71,7 @@ def warn_of_risks(findings: list[str]) -> list[Notice]:
     """Return a warning if there are findings, such as "30 events where 10 occurred"."""
     if not findings:
         return []
-    remedy = "Recalibrate it with fedbucket.personalize() before you use its outputs as risks."
+    remedy = f"{_RECALIBRATE} before you use its outputs as risks."
     return [Notice("miscalibrated", f"The model predicts {join_first_few(findings)}.", remedy=remedy)]
 
 
@@ -95,5 +96,5 @@ def warn_of_class_counts(batches: Sequence[ClassCounts]) -> list[Notice]:
         findings.append(f"It expects to be right on {confidence:,.0f} of {rows:,} rows, but is right on {correct:,}.")
     if not findings:
         return []
-    remedy = "Recalibrate it with fedbucket.personalize() before you use its outputs as probabilities."
+    remedy = f"{_RECALIBRATE} before you use its outputs as probabilities."
     return [Notice("miscalibrated", "The model is miscalibrated.", " ".join(findings), remedy)]
