@@ -12,6 +12,7 @@ which `prefetch` may request a moment early. Private keys and checkpoints are ne
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager
+from copy import copy
 from threading import Lock
 from typing import NamedTuple, TypeVar, cast
 
@@ -153,7 +154,8 @@ class StepView:
         if reply is None:
             return send()
         if isinstance(reply, Exception):
-            raise reply
+            # Raising `reply` itself would form a reference cycle, which keeps the callers' models and uploads alive.
+            raise copy(reply)
         return cast(_Reply, reply)
 
     def _download(self, key: str, version: str | None, limit: int) -> bytes:

@@ -1,7 +1,10 @@
 """An early reply serves one call, within its block, and never hides a revocation or a stop from a charge."""
 
+import gc
+import weakref
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from fedbucket.aggregator.rounds import request_stop
@@ -49,6 +52,21 @@ def test_a_reply_is_used_once():
     with prefetch(Reads(view, stat=[OLD, NEW])):
         view.inner.create(NEW, b"")
         assert [exists(view, NEW), exists(view, NEW)] == [False, True]
+
+
+def test_an_early_error_does_not_keep_its_callers_memory():
+    def look_up():
+        upload = np.zeros(1)
+        view = open_view(Crash())
+        with prefetch(Reads(view, stat=[OLD, NEW])):
+            assert not exists(view, NEW)
+        return weakref.ref(upload)
+
+    gc.disable()
+    try:
+        assert look_up()() is None
+    finally:
+        gc.enable()
 
 
 def test_an_unused_reply_ends_with_its_block():
