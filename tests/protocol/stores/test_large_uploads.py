@@ -10,6 +10,8 @@ import hashlib
 import io
 import math
 import os
+import stat
+import tempfile
 import tracemalloc
 
 import pytest
@@ -179,6 +181,22 @@ def test_a_spool_moves_to_memory_when_the_disk_is_full(short_write, monkeypatch)
         spooled.append(part)
     assert list(spooled.read_parts(3)) == [b"abc", b"def", b"gh"]
     assert spooled.rewind().read() == b"abcdefgh"
+
+
+@pytest.mark.skipif(os.name != "posix", reason="Windows deletes the file when the process closes it")
+def test_a_spool_is_private_and_has_no_name(tmp_path, monkeypatch):
+    """It may hold a checkpoint, which has no noise. A file without a name ends with its process, also after a kill."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    spooled = spool.Spool()
+    spooled.append(b"weights")
+    descriptor = spooled.rewind().fileno()
+    status = os.fstat(descriptor)
+    is_inherited = os.get_inheritable(descriptor)
+    names = list(tmp_path.iterdir())
+    spooled.close()
+    assert (status.st_nlink, stat.S_IMODE(status.st_mode)) == (0, 0o600)
+    assert not is_inherited
+    assert names == []
 
 
 def test_s3_uploads_carry_the_md5_for_object_lock():
