@@ -138,6 +138,7 @@ NoteCode = Literal[
     "data-remark",
     "task-remark",
     "large-storage",
+    "large-memory",
 ]
 """The codes of notices that help to interpret a result or a command's findings. They do not indicate a fault."""
 

@@ -41,6 +41,7 @@ from fedbucket.studies.check.preflight import Outcome, Preflight, run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_counts
 from fedbucket.studies.check.table_findings import TableFindings
 from fedbucket.studies.members.member_access import is_deployed
+from fedbucket.studies.propose.site_memory import note_site_memory
 from fedbucket.studies.propose.start import first_model
 from fedbucket.studies.propose.storage import note_large_storage
 from fedbucket.tables.blocks.size import count_rows
@@ -96,7 +97,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     """Run every check that precedes an approval. `folder` is the folder that contains the client.toml."""
     if settings.is_external:  # fedbucket sees neither the code nor the data
         model = _read_proposed_layout(member, settings)
-        notices = note_large_storage(settings, model)
+        notices = note_large_storage(settings, model) + note_site_memory(settings, model)
         return LocalChecks(task_problem=None, data="unchecked", notices=notices, weights=_count_noised(settings, model))
     task_path = _find_local_task(member, folder, settings)
     table_name = find_table_name(member.client.settings, settings)
@@ -122,7 +123,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     # Building the model runs the task's code, so it needs a task that has passed the preflight.
     if model is None and preflight and preflight.outcome == "passed":
         model = _build_task_layout(settings, task_path)
-    notices += note_large_storage(settings, model)
+    notices += note_large_storage(settings, model) + note_site_memory(settings, model)
     # A text may mention client.toml's `[file]`. For a named table, `place_headings` makes that `[tables.NAME.file]`.
     return replace(
         checks,
