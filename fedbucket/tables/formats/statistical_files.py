@@ -12,6 +12,7 @@ from datetime import date, datetime, time, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyreadstat
 
 from fedbucket.protocol.errors import TaskError
@@ -39,6 +40,9 @@ class StatisticalFile:
     Args:
         kind: the format's name in pyreadstat's `read_*` functions.
         encoding: the declared one; None for the file's own.
+
+    Attributes:
+        float32_names: the columns of Stata's type `float`. Their cells are loaded widened: see `shorten_float32`.
     """
 
     def __init__(self, path: Path, kind: str, encoding: str | None) -> None:
@@ -51,7 +55,10 @@ class StatisticalFile:
             self.names: list[str] = list(header.column_names)
             self._encoding = self._encoding or header.file_encoding or "utf-8"
         except _READ_ERRORS as error:  # a value label, which is often a cell's text, may be badly encoded
-            self.names = [self._decode(name) for name in self._list_byte_names(error)]
+            header = self._read_byte_header(error)
+            self.names = [self._decode(name) for name in header.column_names]
+        stored_types = [header.readstat_variable_types[name] for name in header.column_names]
+        self.float32_names = {name for name, stored in zip(self.names, stored_types, strict=True) if stored == "float"}
 
     def load(self, names: Sequence[str]) -> Loaded:
         """Return some columns. A date that the calendar lacks becomes a text that is no date."""
@@ -80,7 +87,7 @@ class StatisticalFile:
         return Loaded(values, metadata.variable_value_labels)
 
     def _load_with_invalid_texts(self, names: Sequence[str], error: Exception, **options: Any) -> Loaded:
-        byte_names = dict(zip(self.names, self._list_byte_names(error), strict=True))
+        byte_names = dict(zip(self.names, self._read_byte_header(error).column_names, strict=True))
         try:
             values, metadata = self._call(encoding=_BYTES, usecols=[byte_names[name] for name in names], **options)
         except _READ_ERRORS:
@@ -92,22 +99,22 @@ class StatisticalFile:
             loaded.labels[name] = {self._decode(code): self._decode(label) for code, label in labels.items()}
         return loaded
 
-    def _list_byte_names(self, error: Exception) -> list[str]:
-        """Return the undecoded column names of a file that has raised `error`, unless its cause is not the encoding."""
+    def _read_byte_header(self, error: Exception) -> Any:
+        """Return the undecoded header of a file that has raised `error`, unless its cause is not the encoding."""
         try:
             _, header = self._call(encoding=_BYTES, metadataonly=True)
         except _READ_ERRORS:
             raise self._describe_damage(error) from error
         with suppress(LookupError):
             codecs.lookup(self._encoding or "")
-            return list(header.column_names)
+            return header
         raise TaskError(f"{self._path}: {error}: declare `encoding` in [file] of client.toml") from error
 
     def _decode(self, cell: Any) -> Any:
         """Decode a text of bytes. Like pyreadstat, drop a last character that the column's width has cut short."""
         if not isinstance(cell, str):
             return cell
-        assert self._encoding is not None, "`_list_byte_names` requires it"
+        assert self._encoding is not None, "`_read_byte_header` requires it"
         decoder = codecs.getincrementaldecoder(self._encoding)(errors="replace")
         return decoder.decode(cell.encode(_BYTES), final=False)
 
@@ -158,6 +165,16 @@ class StatisticalFile:
 
     def _describe_damage(self, error: Exception) -> TaskError:
         return TaskError(f"{self._path}: expected an intact {self._path.suffix} file: {error}")
+
+
+def shorten_float32(cell: Any) -> Any:
+    """Return a widened float32 as the shortest decimal that is stored alike, such as 99.9 for 99.9000015258789.
+
+    A whole number stays exact, as in a column of integers: the shortest decimal for 123456792 would be 123456790.
+    """
+    if not isinstance(cell, float) or cell.is_integer():
+        return cell
+    return float(np.format_float_scientific(np.float32(cell), unique=True))
 
 
 def _is_stored_date(cell: Any) -> bool:
