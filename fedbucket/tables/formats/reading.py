@@ -44,6 +44,7 @@ _EXPONENT = r"[eE][-+]?\d+"
 _NUMBER = re.compile(rf"\s*[-+]?{_DIGITS_AND_MARKS}(?:{_EXPONENT})?\s*")  # such as 12, -1,5 or 2.5e-3
 _GROUPED_BY_POINTS = r"\d{1,3}(\.\d{3})+"
 _DECIMAL_COMMA = re.compile(rf"\s*[-+]?(\d+|{_GROUPED_BY_POINTS}),\d+\s*")  # such as 1234,5 or 1.234,5
+_DEFAULT_NAME = re.compile(r"column [0-9]+")  # as from `default_column_name`
 _REPORTED_LINES = 10_000  # lines between two progress reports
 _MAX_LISTED_COLUMNS = 5  # in an error message
 _MAX_QUOTED_CHARACTERS = 80  # of a header, in an error message
@@ -136,6 +137,13 @@ def default_column_name(position: int) -> str:
     return f"column {position}"
 
 
+def advise_heading(name: str) -> str | None:
+    """Return the remedy for a missing column that has a default name; None for any other name."""
+    if not _DEFAULT_NAME.fullmatch(name):
+        return None
+    return f"if that column has no heading in a workbook, give it the heading {name!r}"
+
+
 def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
     """Return the message for agreed columns that a header lacks."""
 
@@ -146,7 +154,12 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
         quoted_names = [escape_invisible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]]
         return ", ".join(quoted_names) + remainder
 
-    return f"agreed columns are missing: {list_names(missing)}; the file has {list_names(names)}"
+    message = f"agreed columns are missing: {list_names(missing)}; the file has {list_names(names)}"
+    for name in missing:
+        advice = advise_heading(name)
+        if advice:
+            return f"{message}. {name!r} is a default name: {advice}"
+    return message
 
 
 def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool = False) -> _OpenTable:

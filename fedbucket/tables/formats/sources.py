@@ -210,6 +210,18 @@ def read_names(source: str | Path) -> list[str]:
     return names + [name for name in _parse_partitions(path, first_shard) if name not in names]
 
 
+def list_unread_columns(source: str | Path) -> list[str]:
+    """Return the default names of a workbook's filled columns beyond its last heading, which are not read.
+
+    One cell decides the result, so it must stay at the site, and must never decide a refusal.
+    """
+    positions: set[int] = set()
+    for shard in list_shards(Path(source)):
+        if detect_kind(shard) == "workbook":
+            positions |= workbooks.find_cells_beside_table(shard, declaration_of(source))
+    return [default_column_name(position) for position in sorted(positions)]
+
+
 def require_header(source: str | Path, wanted: Sequence[str], *, only_real: bool = False) -> None:
     """Raise TaskError unless every shard has each wanted column once, as `read_raw` requires."""
     path = Path(source)

@@ -12,11 +12,13 @@ from pyarrow import parquet
 
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.checks.repeats import find_repeats
 from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.formats.sources import Source, read_names, read_raw
 from tests.support.data.tables import NUMERIC, table_of
 from tests.support.data.workbooks import write_workbook
+from tests.support.studies.parties import Parties
 
 TABLE = table_of({"age": NUMERIC}, skip_empty_lines=True)
 ROWS = {"age": [30.0, 40.0, None, None], "y": [0.0, 1.0, None, None]}  # the last row is an empty line
@@ -124,6 +126,42 @@ def test_a_remark_beside_a_sheets_table_adds_no_column(tmp_path):
     assert read_names(path) == ["column 1", "age", "y"]
     assert judge_table(path, table_of({"column 4": NUMERIC})).checked.missing_columns == ("column 4",)
     assert read(Source.of(path, FileFormat(reading_version=1)), "column 4") == ["", "checked"]
+
+
+def write_last_column(path, heading="", rows=120):
+    cells = [[float(20 + row % 50), float(row % 3 % 2), float(row % 17)] for row in range(rows)]
+    write_workbook(path, {"rows": [["Export"], ["age", "y", heading], *cells]})
+    return Source.of(path, FileFormat(title_lines=1))
+
+
+@pytest.mark.parametrize("judge", [assess, judge_table])
+def test_a_last_column_without_a_heading_is_only_noted(tmp_path, judge):
+    source = write_last_column(tmp_path / "rows.ods")
+    fitness = judge(source, TABLE)
+    assert "'column 3' are not read" in fitness.notes[-1]
+    assert (fitness.problems, fitness.notices) == ([], [])
+    assert judge(Source.of(source, FileFormat(title_lines=1, reading_version=1)), TABLE).notes == fitness.notes[:-1]
+    assert judge(write_last_column(tmp_path / "rows.ods", "dose"), TABLE).notes == fitness.notes[:-1]
+
+
+def test_a_study_of_an_unnamed_column_advises_a_heading(tmp_path):
+    table = table_of({"column 3": NUMERIC})
+    source = write_last_column(tmp_path / "rows.ods")
+    (problem,) = judge_table(source, table).problems
+    assert "give it the heading 'column 3'" in problem
+    with pytest.raises(TaskError, match="give it the heading 'column 3'"):
+        read(source, "column 3")
+    assert judge_table(write_last_column(tmp_path / "rows.ods", "column 3"), table).problems == []
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("options", ["b.ods", "b.ods --model glm", "--sites 2"])
+def test_new_names_a_last_column_without_a_heading(tmp_path, options):
+    parties = Parties(tmp_path)
+    write_last_column(tmp_path / "parent/a.ods")
+    write_last_column(tmp_path / "parent/b.ods", rows=130)
+    output = parties.run("parent", f"new s --from a.ods {options} --target y --no-privacy")
+    assert "'column 3': it has values but no heading" in output
 
 
 @pytest.mark.parametrize(("form", "is_refused"), [("yyyy-mm-dd", False), ("[h]:mm:ss", True)])
