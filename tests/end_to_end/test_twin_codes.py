@@ -62,7 +62,11 @@ def readings(monkeypatch):
 def test_start_refuses_twin_levels_under_privacy(tmp_path):
     parties, drafted = form_consortium(tmp_path)
     assert "'250' and '250.0'" in drafted
-    assert "'c250.0'" in parties.parent("start first/federation.toml --purpose Test --yes", status=1)
+    output = parties.parent("start first/federation.toml --purpose Test --yes", status=1)
+    _, _, refusal = output.partition("Error:")
+    assert "'c250.0'" in refusal
+    assert "Differential privacy" in refusal
+    assert "warning" not in refusal
     assert not any(parties.store.list(str(keys.Settings("cardio.first"))))
 
 
