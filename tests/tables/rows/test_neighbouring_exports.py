@@ -7,6 +7,7 @@ import random
 import warnings
 from collections import Counter
 from datetime import datetime, timedelta
+from io import StringIO
 from itertools import product
 from typing import NamedTuple
 
@@ -26,6 +27,8 @@ from fedbucket.tables.schema.data_frames import format_frame
 COLUMNS = {
     "codes": [1, 2, 0, -3, 250],
     "fractions": [0.5, 1.0, 0.125, 2.25, 1e-5],
+    "float32": list(np.float32([0.2, 99.9, 1.0])),
+    "padded codes": ["0389", "250.10", "4280"],
     "compact dates": [20240304, 20231201, 19000101],
     "identifiers": [10**10, 12345678901, 2**53 - 1],
     "huge identifiers": [2**53 + 1, 2**53 + 2, 2**60 + 1],
@@ -41,6 +44,7 @@ DATE_FORMATS = [None, "excel", "%Y%m%d", "%Y%m%d.0", "%Y-%m-%d", "%Y-%m-%d %H:%M
 WRITERS = {
     "rows.csv": lambda frame, path: frame.to_csv(path, index=False),
     "german.csv": lambda frame, path: frame.to_csv(path, index=False, sep=";", decimal=","),
+    "reread.csv": lambda frame, path: pd.read_csv(StringIO(frame.to_csv(index=False))).to_csv(path, index=False),
     "rows.xlsx": lambda frame, path: frame.to_excel(path, index=False),
     "rows.parquet": lambda frame, path: frame.to_parquet(path),
     "rows.dta": lambda frame, path: frame.to_stata(path, write_index=False),
@@ -50,6 +54,8 @@ WRITERS = {
 VERSION_1_FILES = ("rows.csv", "german.csv", "rows.parquet")
 EXCEPTIONS = {  # docs/concepts/privacy.md names exactly these, beside numbered codes and queries
     "whole numbers above 2⁵³": lambda case: case.column == "huge identifiers",
+    "codes that look like numbers": lambda case: (case.column, case.file) == ("padded codes", "reread.csv"),
+    "numbers of 32 bits": lambda case: case.column == "float32",
     "Booleans": lambda case: case.column == "Booleans" and (case.place == "concat" or case.file == "rows.parquet"),
     "durations": lambda case: case.column == "durations",
     "decimal commas": lambda case: (case.column, case.file) == ("fractions", "german.csv"),
