@@ -40,7 +40,7 @@ from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder, read_folder
 from fedbucket.reports.runs.journal import read_rounds
 from fedbucket.reports.runs.lock import lock_run
-from fedbucket.studies.propose.start import describe_learned_columns
+from fedbucket.studies.propose.start import describe_learned_columns, require_distinct_levels
 from fedbucket.wording import series
 
 log = logging.getLogger(__name__)
@@ -106,6 +106,7 @@ def run_federation(
     run = _choose_run_folder(folder, out.resolve(), simulate=simulate, charge_ledgers=charge_ledgers)
     has_started = bool(read_rounds(run.rounds))
     _require_usable_folder(run, has_started)
+    require_distinct_levels(run.parent, settings)  # `predict` would keep apart what the sites have merged
     run.create()
 
     progress = Progress(show, settings.total_rounds)

@@ -5,7 +5,12 @@ import shutil
 
 import pytest
 
+from fedbucket.local.emulators.placement import Placement
+from fedbucket.local.emulators.preparation import prepare_run
+from fedbucket.local.emulators.run_folder import EmulatedRun
 from fedbucket.protocol import keys
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.reports.runs.folder import read_folder
 from fedbucket.tables.rows import parsing
 from tests.support.studies.parties import Parties
 
@@ -70,8 +75,37 @@ def test_start_refuses_twin_levels_under_privacy(tmp_path):
     assert not any(parties.store.list(str(keys.Settings("cardio.first"))))
 
 
+def draft_local_study(root):
+    parties = Parties(root)
+    (root / "parent/codebook.csv").write_text(CODEBOOK.format(levels="250; 250.0; 401"))
+    parties.run("parent", "new first --dictionary codebook.csv --target died --model glm")
+    return parties
+
+
+@pytest.mark.parametrize("options", ["", "--simulate"])
+def test_a_private_run_refuses_twin_levels(tmp_path, options):
+    parties = draft_local_study(tmp_path)
+    assert "Differential privacy" in parties.run("parent", f"run first/federation.toml --out run {options}", status=1)
+    assert not (tmp_path / "parent/run").exists()
+
+
+def test_a_private_emulation_refuses_twin_levels(tmp_path):
+    draft_local_study(tmp_path)
+    placement = Placement(read_folder(tmp_path / "parent/first/federation.toml"), "gcp", clouds=("gcp",))
+    with pytest.raises(SettingsError, match="Differential privacy"):
+        prepare_run(placement, EmulatedRun(tmp_path / "run"), None, print)
+
+
+def test_a_run_that_has_begun_with_twin_levels_is_not_refused(tmp_path, monkeypatch):
+    parties = draft_local_study(tmp_path)
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr("fedbucket.local.run.require_distinct_levels", lambda *_: None)
+        parties.run("parent", "run first/federation.toml --out run")
+    parties.run("parent", "run first/federation.toml --out run")
+
+
 def test_a_site_does_not_rely_on_that_refusal(tmp_path, monkeypatch, readings):
-    monkeypatch.setattr("fedbucket.studies.propose.start._require_distinct_levels", lambda *_: None)
+    monkeypatch.setattr("fedbucket.studies.propose.start.require_distinct_levels", lambda *_: None)
     parties, _ = form_consortium(tmp_path)
     assert "which are read as one level" in start(parties, "--statistics")
     finish(parties)

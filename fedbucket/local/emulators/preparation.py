@@ -18,6 +18,7 @@ from fedbucket.studies.propose.start import (
     describe_learned_columns,
     describe_noise_level,
     list_start_warnings,
+    require_distinct_levels,
 )
 
 
@@ -31,12 +32,13 @@ def prepare_run(
         note: called with each note or warning to show to the user before the run.
 
     Raises:
-        SettingsError: a client's files are in a real bucket.
+        SettingsError: a client's files are in a real bucket, or a private study lists two spellings of one level.
         RunStopped: a client's task or data fail their check.
     """
     federation = replace(placement.federation, settings=placement.settings())
     settings = federation.settings
     kind = federation.kind
+    require_distinct_levels(run.parent, settings)
     require_extra(kind.run_extra)
     create_ledgers(federation.clients, run.state)
     if settings.is_external:  # the sites train with their own scripts, so there is no task to check
