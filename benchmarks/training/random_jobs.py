@@ -85,7 +85,7 @@ def _build_cnn(layers: _Layers) -> nn.Module:
 
 
 def _pick(random: Random, options: Sequence[Option]) -> Option:
-    return options[random.integers(len(options))]
+    return options[int(random.integers(len(options)))]
 
 
 def draw_job(random: Random) -> RandomJob:
