@@ -32,6 +32,12 @@ def study(train=None, **sections):
     return federation_settings(rounds=8, client=roster, train=VERSION_2 | (train or {}), **sections)
 
 
+def test_only_version_2_changes_the_digest():
+    first = study({"fedavg_version": 1})
+    assert b"fedavg_version" not in first.to_bytes()
+    assert study().sha256 != first.sha256
+
+
 def train_round(build, rows, settings, round_=0):
     """Return model 0, and what alder learns from it."""
     task = make_task(model=build, data=lambda *_: TensorDataset(*rows))
