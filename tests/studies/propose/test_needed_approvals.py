@@ -12,6 +12,8 @@ from fedbucket.protocol.privacy.absence_cost import describe_needed_approvals
 from fedbucket.protocol.public import read_settings
 from fedbucket.studies.propose.needed_approvals import choose_approvals
 from fedbucket.studies.propose.older_parties import adapt_to_older_parties
+from fedbucket.studies.propose.quorum_choice import choose_quorum, list_derived_quorums
+from fedbucket.studies.propose.study_request import StudyRequest
 from tests.support.studies.consortium import MASKED, Consortium
 from tests.support.studies.parties import Parties
 
@@ -82,6 +84,26 @@ def test_derived_studies_keep_their_share_of_absences_and_a_demand_for_all(tmp_p
     assert start("fewer", f"--from first {without}") == (16, 13, 15)
     assert start("strict", "--from first --set study.approvals=all") == (20, 16, 20)
     assert start("next", f"--from strict {without}") == (16, 13, 16)
+
+
+@pytest.mark.parametrize(
+    ("members", "quorum", "sections", "new_members", "new_quorum"),
+    [
+        (12, 10, MASKED, 11, 9),  # the default, as in a new draft
+        (17, 14, MASKED, 15, 12),
+        (12, 11, MASKED, 11, 10),  # a chosen quorum keeps its share
+        (10, 8, MASKED, 12, 9),  # the default of 10 would raise the ε if secure aggregation fails
+        (12, 10, MASKED | {"privacy": NO_PRIVACY}, 11, 10),  # a smaller one would hide each update among fewer
+        (12, 7, {}, 9, 5),  # the default, a majority
+        (12, 8, {}, 9, 8),
+    ],
+)
+def test_a_derived_quorum_suits_the_new_members(members, quorum, sections, new_members, new_quorum):
+    earlier = make_consortium(members).settings(quorum=quorum, **sections)
+    content = make_consortium(new_members).settings(quorum=new_members, **sections).model_dump(exclude_none=True)
+    quorums = list_derived_quorums(content, "derived", earlier, StudyRequest())
+    plan = choose_quorum(content, "derived", quorums, masked=bool(sections))
+    assert plan.settings.round.quorum == new_quorum
 
 
 @pytest.mark.lengthy
