@@ -24,6 +24,7 @@ from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.outsiders import outsiders_in
 from fedbucket.learners.results.partial import describe_sites, qualify_data, qualify_result, read_missing
 from fedbucket.learners.results.rounding import WITHHELD, describe_count, format_ratio, format_share, format_significant
+from fedbucket.learners.results.stored_notices import read_notices
 from fedbucket.learners.results.stored_tables import parse_field, tables_in, tabulate_estimates
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.protocol.notices import Notice
@@ -72,7 +73,7 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
     return StudyResult(
         title="Prediction model",
         answer=scores.answer,
-        notices=scores.notices,
+        notices=(*_warn_of_upper_bound(evaluation, read_notices(summary)), *scores.notices),
         exhibits=(*scores.exhibits, *exact_curves, *effects.exhibits, *stored_figures),
         details=(*effects.details, *stored_details),
         estimates={} if evaluation.withheld else evaluation.metrics,
@@ -194,16 +195,26 @@ def _format_metric(evaluation: Evaluation, name: str) -> str:
     return format_ratio(estimate)
 
 
+def describe_upper_bound(evaluation: Evaluation) -> str:
+    """Return the sentence that predicted over observed is only an upper bound; empty if it is more than that."""
+    if evaluation.capping is None or not evaluation.capping.is_cut or RATIO not in evaluation.metrics:
+        return ""
+    _, upper_bound = evaluation.metrics[RATIO].ends
+    return (
+        f"Predicted over observed is at most {upper_bound:.2f}, and can be far lower, because the evaluation capped "
+        f"amounts at {format_significant(evaluation.capping.cap)}."
+    )
+
+
+def _warn_of_upper_bound(evaluation: Evaluation, stored_notices: Sequence[Notice]) -> Iterator[Notice]:
+    """Warn of an upper bound, unless the model's own warning states it. In a summary before 0.12.0, it does not."""
+    sentence = describe_upper_bound(evaluation)
+    if sentence and not any(sentence in str(notice) for notice in stored_notices):
+        remedy = "Compare both totals on your own rows before you rely on a sum."
+        yield Notice("clipped-values", sentence, remedy=remedy)
+
+
 def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
-    if evaluation.capping and evaluation.capping.is_cut and RATIO in evaluation.metrics:
-        _, upper_bound = evaluation.metrics[RATIO].ends
-        yield Notice(
-            "clipped-values",
-            "Predicted over observed is only an upper bound, and the true ratio can be far lower.",
-            f"The bound is {upper_bound:.2f}. Amounts were capped at "
-            f"{format_significant(evaluation.capping.cap)}, which cuts their tail.",
-            "Compare both totals on your own rows before you rely on a sum.",
-        )
     if evaluation.withheld:
         yield Notice("no-evaluation", f"The study released no evaluation: {evaluation.withheld}.")
     for name, reason in evaluation.withheld_metrics.items():

@@ -15,16 +15,16 @@ import pytest
 
 from fedbucket.learners.additive.baseline import fit_sites_without_noise
 from fedbucket.learners.additive.kind import AdditiveKind
-from fedbucket.learners.evaluation.presentation import _list_warnings
 from fedbucket.learners.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
 from fedbucket.learners.prediction.onnx_export import to_onnx
 from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.reports.content.reader import read_findings
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import Split
-from tests.support.data.tables import NUMERIC, columns_of, table_of, write_csv
+from tests.support.data.tables import NUMERIC, columns_of, table_of, table_settings, write_csv
 
 INPUTS = {"risk": NUMERIC, "size": NUMERIC, "years": NUMERIC}
 LOG_LINK = {"method": 2, "link": "log", "site_effects": True}
@@ -184,8 +184,22 @@ def test_extreme_tail_makes_the_ratio_an_upper_bound():
     assert low < measure_ratio(model, rows) < high
     share = np.mean(rows.values["y"] > model.evaluation.capping.cap)
     assert model.evaluation.metrics[SHARE_ABOVE_CAP].value == pytest.approx(share, abs=0.004)
-    assert "too low" in " ".join(model.warnings)
-    assert f"bound is {high:.2f}" in next(_list_warnings(model.evaluation)).line
+    (warning,) = [text for text in model.warnings if "on average" in text]
+    assert "too low" in warning
+    assert f"at most {high:.2f}" in warning
+
+
+@pytest.mark.parametrize("is_earlier_summary", [False, True])
+def test_a_result_states_the_upper_bound_once(is_earlier_summary):
+    model = fit({"a": draw(4000, spread=3.0)})
+    summary = model.results
+    if is_earlier_summary:
+        summary = {**summary, "notices": [], "model_warnings": ["The predictions may be too low on average."]}
+    table = TABLE.model_dump(exclude_unset=True)
+    notices = read_findings(table_settings(rounds=16, quorum=3, table=table), summary).notices
+    about_total = [notice for notice in notices if "on average" in str(notice) or "over observed" in str(notice)]
+    assert sum("at most" in str(notice) for notice in about_total) == 1
+    assert len(about_total) == (2 if is_earlier_summary else 1)
 
 
 @pytest.mark.parametrize(

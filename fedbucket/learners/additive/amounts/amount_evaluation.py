@@ -16,6 +16,7 @@ from fedbucket.learners.additive.state import AmountState
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES, Evaluation
+from fedbucket.learners.evaluation.presentation import describe_upper_bound
 from fedbucket.learners.evaluation.total_sums import RATIO, WEIGHTS, add_totals, sum_totals
 from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.protocol.notices import Notice
@@ -115,6 +116,13 @@ def read_amount_figures(state: State) -> Evaluation:
 
 
 def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterator[Notice]:
+    """Yield at most one warning that the predictions may not add up to the observed total."""
+    upper_bound = describe_upper_bound(evaluation)
+    for notice in _explain_wrong_total(table, state, evaluation):
+        yield replace(notice, detail=f"{notice.detail} {upper_bound}".strip())
+
+
+def _explain_wrong_total(table: Table, state: State, evaluation: Evaluation) -> Iterator[Notice]:
     """Yield the most serious reason why the predictions may not add up to the observed total, if there is one."""
     subject = f"The predictions of {table.target!r}"
     fit = AmountState(state)
