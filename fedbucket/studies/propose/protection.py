@@ -47,15 +47,16 @@ def _align_epsilon(earlier: FederationSettings, derived: FederationSettings) -> 
     after = derived.guarantee
     if before is None or after is None:
         return earlier
-    is_costlier_kind = _default_epsilon(derived) > _default_epsilon(earlier)
-    rises_within_default = before.epsilon < after.epsilon <= _default_epsilon(derived)
+    is_costlier_kind = find_default_epsilon(derived) > find_default_epsilon(earlier)
+    rises_within_default = before.epsilon < after.epsilon <= find_default_epsilon(derived)
     if not (is_costlier_kind and rises_within_default):
         return earlier
     raised_guarantee = before.model_copy(update={"epsilon": after.epsilon})
     return earlier.model_copy(update={"privacy": raised_guarantee})
 
 
-def _default_epsilon(settings: FederationSettings) -> float:
+def find_default_epsilon(settings: FederationSettings) -> float:
+    """Return the ε that a new study of this kind gets, unless the user sets one."""
     if settings.table:
         return settings.table.entry.default_epsilon
     return MODEL_EPSILON

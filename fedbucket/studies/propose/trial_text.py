@@ -1,15 +1,18 @@
 """The summary of a new table study, for a terminal and for a notebook."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from fedbucket.learners.results.names import Names
-from fedbucket.learners.results.rounding import format_spent
+from fedbucket.learners.results.privacy import WEAK_EPSILON
+from fedbucket.learners.results.rounding import format_spent, round_epsilon
 from fedbucket.learners.tasks.score_results import summarise_scoring
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.privacy.statement import NO_PRIVACY
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.studies.create.trial import Trial
+from fedbucket.studies.propose.protection import find_default_epsilon
 from fedbucket.tables.schema.proposal import MIN_PERSONS, SchemaProposal
 from fedbucket.tables.schema.value_counts import MAX_LEVELS
 from fedbucket.wording import count, format_compact, join_first_few, make_id
@@ -17,8 +20,32 @@ from fedbucket.wording import count, format_compact, join_first_few, make_id
 _MAX_LISTED = 6  # names in a line, and reasons for leaving out columns
 
 
-def describe_privacy(settings: FederationSettings) -> str:
-    """Describe the study's ε, unit and δ, or its lack of differential privacy, and whether secure aggregation is on."""
+def describe_draft_privacy(settings: FederationSettings) -> str:
+    """Describe a new draft's privacy. The text says what `drop_default_warning` leaves out."""
+    return describe_privacy(settings, remark=", which is weak" if _has_weak_default(settings) else "")
+
+
+def drop_default_warning(settings: FederationSettings, notices: Iterable[Notice]) -> list[Notice]:
+    """Return the notices to print beside `describe_draft_privacy`. Users learn to skip a warning about a default."""
+    if not _has_weak_default(settings):
+        return list(notices)
+    return [notice for notice in notices if notice.code != "weak-fallback"]
+
+
+def _has_weak_default(settings: FederationSettings) -> bool:
+    """Return whether a study has the default ε, and a weak one if secure aggregation fails."""
+    if settings.guarantee is None or settings.guarantee.epsilon != find_default_epsilon(settings):
+        return False
+    unmasked_epsilon = epsilon_if_masks_fail(settings)
+    return unmasked_epsilon is not None and round_epsilon(unmasked_epsilon) > WEAK_EPSILON
+
+
+def describe_privacy(settings: FederationSettings, remark: str = "") -> str:
+    """Describe the study's ε, unit and δ, or its lack of differential privacy, and whether secure aggregation is on.
+
+    Args:
+        remark: follows the ε that holds if secure aggregation fails.
+    """
     guarantee = settings.guarantee
     on_or_off = "on" if settings.secure_aggregation else "off"
     if settings.sends_exact_sums:  # a separate warning explains what exact sums disclose
@@ -42,7 +69,7 @@ def describe_privacy(settings: FederationSettings) -> str:
     unmasked_epsilon = epsilon_if_masks_fail(settings)
     if unmasked_epsilon is None:
         return text
-    return f"{text} (ε = {format_spent(unmasked_epsilon)} if it fails)"
+    return f"{text} (ε = {format_spent(unmasked_epsilon)} if it fails{remark})"
 
 
 def describe_quorum(settings: FederationSettings) -> str:
@@ -69,7 +96,7 @@ def list_fields(trial: Trial) -> dict[str, str]:
         "Inputs": join_first_few(inputs, _MAX_LISTED),
         "Rows": describe_criteria(table.include),
         "Persons": _describe_persons(proposal) if settings.uses_dp and knows_persons else "",
-        "Privacy": describe_privacy(settings),
+        "Privacy": describe_draft_privacy(settings),
         "Score": summarise_scoring(settings) if table.task == "classification" else "",
     }
     return {name: value for name, value in fields.items() if value}

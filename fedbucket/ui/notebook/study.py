@@ -24,7 +24,7 @@ from fedbucket.reports.render.text import one_line
 from fedbucket.reports.runs.folder import read_folder
 from fedbucket.reports.runs.run import Run, require_learning
 from fedbucket.studies.propose.preparation import PreparedStudy
-from fedbucket.studies.propose.trial_text import list_fields, list_left_out
+from fedbucket.studies.propose.trial_text import drop_default_warning, list_fields, list_left_out
 from fedbucket.ui.notebook.arguments import naming_arguments, reword_flags
 
 _SILENT_SECONDS = 3  # a shorter run shows no progress
@@ -118,7 +118,8 @@ class Study:
         if self._trial.is_made_up:
             lines.append(f"  {'Data':<9}made-up rows, only for a rehearsal")
         lines += [f"  Left out {text}" for text in list_left_out(self._trial.proposal)]
-        lines += [*notes, self._precision or "", *(notice.line for notice in self.notices)]
+        notices = drop_default_warning(self.settings, self.notices)
+        lines += [*notes, self._precision or "", *(notice.line for notice in notices)]
         return "\n".join(one_line(reword_flags(line)) for line in lines if line)
 
     def run(

@@ -4,15 +4,19 @@ The *fallback* is the larger ε that still holds if secure aggregation fails. A 
 """
 
 import pytest
+from torch import nn
 
+import fedbucket
 from fedbucket.client.masking.private_key import new_key
 from fedbucket.learners.results.rounding import format_spent
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.reports.content.study_notices import add_study_notices, list_study_notices
 from fedbucket.studies.propose.disclosure import list_public_facts
+from fedbucket.studies.propose.trial_text import describe_draft_privacy, drop_default_warning
 from tests.support.data.tables import schema, table_settings
 from tests.support.settings import federation_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, text
+from tests.support.studies.parties import Parties
 
 
 def masked_study(sites, epsilon, colluding=1):
@@ -42,6 +46,32 @@ def test_a_weak_fallback_has_its_epsilon_and_remedies_that_work():
     assert select_fallback(list_study_notices(masked_study(sites=6, epsilon=4.0, colluding=2))) == []
     # The notice belongs to the proposal, and is not added to the study's result.
     assert select_fallback(add_study_notices(settings, result_notices=[])) == []
+
+
+@pytest.mark.parametrize(("sites", "epsilon", "in_line", "warnings"), [(6, 4.0, 1, 0), (6, 5.0, 0, 1), (3, 4.0, 0, 0)])
+def test_a_draft_calls_a_weak_fallback_weak_once(sites, epsilon, in_line, warnings):
+    settings = masked_study(sites, epsilon)
+    notices = drop_default_warning(settings, list_study_notices(settings))
+    assert describe_draft_privacy(settings).count("weak") == in_line
+    assert len(select_fallback(notices)) == warnings
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("options", ["--from rows.csv --target died", "--epsilon 4 --secure-aggregation"])
+def test_new_has_no_warning_about_its_default(tmp_path, options):
+    parties = Parties(tmp_path)
+    rows = [f"{20 + row % 61},{row % 3 % 2}" for row in range(3000)]
+    (tmp_path / "parent/rows.csv").write_text("\n".join(["age,died", *rows]))
+    output = parties.run("parent", f"new first --sites 6 {options}")
+    assert output.count("weak") == 1
+    assert "if it fails, which is weak" in output
+
+
+def test_new_from_model_has_no_warning_about_its_default(tmp_path, capsys):
+    fedbucket.new_from_model(tmp_path / "first", nn.Linear(4, 2), {f"site-{number}": 900 for number in range(6)})
+    output = capsys.readouterr().err
+    assert output.count("weak") == 1
+    assert "if it fails, which is weak" in output
 
 
 def test_tolerating_more_collusion_is_not_suggested_for_three_sites():

@@ -13,7 +13,13 @@ from fedbucket.studies.create.templates import DP_SGD, TaskTemplate
 from fedbucket.studies.create.trial import MADE_UP_FOLDER, Trial
 from fedbucket.studies.create.trial_sites import DATA_FOLDER
 from fedbucket.studies.propose.preparation import PreparedStudy
-from fedbucket.studies.propose.trial_text import describe_privacy, describe_quorum, list_fields, list_left_out
+from fedbucket.studies.propose.trial_text import (
+    describe_draft_privacy,
+    describe_quorum,
+    drop_default_warning,
+    list_fields,
+    list_left_out,
+)
 from fedbucket.ui.cli.brief import (
     format_command,
     format_list,
@@ -53,7 +59,7 @@ def format_table_study(
         yield from wrap(note)
     if prepared.precision:  # a sentence on the expected width of the confidence intervals
         yield from wrap(prepared.precision)
-    yield from format_notices(prepared.notices)
+    yield from format_notices(drop_default_warning(settings, prepared.notices))
     has_schema_from_data = bool(proposal.table.learned)
     if has_schema_from_data and settings.uses_dp:
         yield from wrap(
@@ -79,7 +85,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
     settings = read_federation(file)
     fields = {
         "Sites": join_first_few(settings.roster) + describe_quorum(settings),
-        "Privacy": describe_privacy(settings),
+        "Privacy": describe_draft_privacy(settings),
         "Score": summarise_scoring(settings),
         "Keys": _KEY_LOCATION if settings.secure_aggregation else "",
         "Task": f"{file.with_name('task.py')}: replace its model and its data by your own",
@@ -88,7 +94,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
     yield from format_summary(headline, {name: value for name, value in fields.items() if value})
     if settings.uses_dp:
         classes = template.private.classes if template and template.private else None
-        yield from format_notices([*list_study_notices(settings), *warn_of_fixed_clipping(settings, classes)])
+        yield from _format_private_notices(settings, classes)
     elif template is None or template.private:  # the task also has settings for differential privacy
         yield "For differential privacy, create it with --epsilon 4."
     yield from format_notices([*warn_of_few_steps(settings), *warn_of_many_masked_sites(settings)])
@@ -103,14 +109,19 @@ def format_deployed_study(file: Path) -> Iterator[str]:
     sizes = [f"{entry.id} ({entry.examples:,} examples)" for entry in settings.client]
     fields = {
         "Sites": join_first_few(sizes),
-        "Privacy": describe_privacy(settings),
+        "Privacy": describe_draft_privacy(settings),
         "Score": summarise_scoring(settings),
     }
     yield from format_summary(f"Created {file}", {name: value for name, value in fields.items() if value})
     if settings.uses_dp:
-        yield from format_notices([*list_study_notices(settings), *warn_of_fixed_clipping(settings, classes=None)])
+        yield from _format_private_notices(settings, classes=None)
     yield from format_notices([*warn_of_few_steps(settings), *warn_of_many_masked_sites(settings)])
     yield "next: review it, enter each site's real number of examples, and send it to the sites"
+
+
+def _format_private_notices(settings: FederationSettings, classes: int | None) -> Iterator[str]:
+    notices = [*list_study_notices(settings), *warn_of_fixed_clipping(settings, classes)]
+    yield from format_notices(drop_default_warning(settings, notices))
 
 
 def _name_method(settings: FederationSettings) -> str:

@@ -17,6 +17,7 @@ from fedbucket.studies.create.external import (
     write_external_federation,
 )
 from fedbucket.studies.propose.script_study_text import list_script_fields, list_script_notices
+from fedbucket.studies.propose.trial_text import drop_default_warning
 from fedbucket.ui.cli.brief import echo_lines, format_command, format_notices, format_summary
 from fedbucket.ui.cli.study.new_training import TRAINING_FLAGS, parse_clients, read_study_options
 from fedbucket.ui.cli.terminal import FILE, plain_errors
@@ -73,5 +74,5 @@ def _describe(path: Path, settings: FederationSettings) -> Iterator[str]:
     headline = f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training"
     # `quorum_option` precedes the number in a suggestion such as "--quorum 2", so it ends with a space.
     yield from format_summary(headline, list_script_fields(path, settings, weights, quorum_option="--quorum "))
-    yield from format_notices(list_script_notices(settings, weights))
+    yield from format_notices(drop_default_warning(settings, list_script_notices(settings, weights)))
     yield from format_command("next: ", ["fedbucket", "emulate", str(path / "federation.toml")])
