@@ -70,12 +70,14 @@ class Blocking:
         awaited: the kind of answer that is missing. "shares" is the answer to the request to unmask the sum.
         since: seconds since the parent started waiting.
         limit: seconds after which the parent stops waiting.
+        starts_at: when a study that has enough approvals starts without these clients, in seconds since 1970.
     """
 
     awaited: Literal["decision", "heartbeat", "update", "shares"]
     clients: list[str]
     since: float
     limit: float
+    starts_at: float | None = None
 
 
 @dataclass(frozen=True)
@@ -104,6 +106,7 @@ class Status:
         skipped: the clients that the open round does not wait for, because they missed their last deadlines.
         replaced: the keys of the open round's accepted updates that have since been replaced or removed.
         void_rounds: the recent void rounds, oldest first.
+        outsiders: the members that a study has started without.
     """
 
     federation: str
@@ -129,6 +132,7 @@ class Status:
     skipped: list[str] = field(default_factory=list)
     replaced: list[str] = field(default_factory=list)
     void_rounds: list[VoidRound] = field(default_factory=list)
+    outsiders: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 import json
 import re
+from datetime import UTC, datetime
 
 import numpy as np
 import pandas as pd
@@ -12,6 +13,7 @@ from fedbucket.aggregator import studies
 from fedbucket.deployment.self_hosted import retention
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.heartbeats import DAY
+from fedbucket.protocol.consortium.records import proposal_key
 from fedbucket.protocol.errors import Refused
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.file import FileStore
@@ -148,6 +150,38 @@ def test_a_stall_names_the_awaited_members(parties, monkeypatch):
     assert "waiting for cedar and elm for 3 days" in parties.parent("studies")
     status = parties.parent("status --study risk")
     assert status.index("cedar and elm") < status.index("alder")
+
+
+def test_a_silent_member_is_awaited_until_a_date_and_then_left_out(parties, monkeypatch):
+    clock = VirtualClock(monkeypatch)
+    assert "--set round.deadline=15m" in propose(parties, "risk", UNMASKED, f"{UNMASKED} --set round.quorum=3")
+    parties.approve("risk", "birch", "cedar")
+    parties.poll("birch", "cedar")
+    assert "Enough have approved" not in parties.parent("status --study risk")
+
+    parties.approve("risk", "elm")
+    parties.poll("elm")
+    proposed_at = parties.store.stat(proposal_key("cardio.risk")).created
+    last_day = datetime.fromtimestamp(proposed_at + 14 * DAY, UTC).date()
+    waiting = parties.parent("status --study risk")
+    assert f"starts without alder on {last_day}" in waiting
+    assert "decline" in waiting
+
+    clock.shift += 14 * DAY + 60
+    parties.poll(*SIZES)
+    own_status = parties.run("alder", "status client.toml --study risk")
+    own_studies = parties.run("alder", "studies client.toml")
+    for output in (parties.parent("status --study risk"), parties.parent("studies"), own_status, own_studies):
+        assert "started without alder" in output
+        assert "undecided" not in output
+    assert "started without you" in own_status
+    assert "without you" not in parties.run("birch", "status client.toml --study risk")
+    own_part = json.loads(parties.run("alder", "status client.toml --study risk --json"))["own"]
+    assert own_part["decision"] == "undecided"
+
+
+def test_a_short_deadline_is_not_advised_twice(parties):
+    assert "round.deadline" not in propose(parties, "risk", start_options="--set round.deadline=15m")
 
 
 def test_an_offline_member_that_a_round_can_spare_does_not_delay_the_start(parties, monkeypatch):

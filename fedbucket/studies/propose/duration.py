@@ -13,6 +13,7 @@ from fedbucket.protocol.versions import is_older
 from fedbucket.wording import count, format_wait, join_first_few
 
 _MAX_MINUTES = 120  # a longer duration is given in hours
+_SHORT_DEADLINE_MINUTES = 15
 # `benchmarks.study_time` measures a step between functions. More sites, or an earlier version, make it slower.
 _EVENT_STEP_SECONDS = 6
 _MAX_QUICK_SITES = 10
@@ -58,6 +59,11 @@ def describe_delays(settings: FederationSettings) -> dict[str, str]:
             f"Each site that drops out holds up to {TOLERATED_MISSES} rounds for their deadline of {deadline}, and is "
             "then skipped until it returns."
         )
+        if settings.round.deadline > _SHORT_DEADLINE_MINUTES * 60:
+            delays["Absences"] += (
+                f" With --set round.deadline={_SHORT_DEADLINE_MINUTES}m, the others wait less, but a site that is off "
+                "for an hour can miss the whole study."
+            )
     if settings.study is not None and settings.round.quorum < len(settings.client):
         wait = format_wait(settings.study.wait)
         effect = f"delays the start by {wait}"

@@ -15,7 +15,7 @@ from fedbucket.protocol.privacy.earlier_training import read_earlier_training
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content.bucket import read_bucket
-from fedbucket.reports.content.decisions import describe_standing
+from fedbucket.reports.content.decisions import describe_own_decision, describe_standing
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.reports.render.page import describe_page
@@ -89,7 +89,11 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
                 can_personalize=progress["can_personalize"],
                 **page,
             )
-        return render("study.html", name=name, decision=decision, **progress)
+        decision_text = None
+        if decision is not None:
+            is_outsider = open_member(party.client_file).id in progress["status"].outsiders
+            decision_text = describe_own_decision(decision, is_outsider)
+        return render("study.html", name=name, decision=decision, decision_text=decision_text, **progress)
     except UpgradeNeeded as error:
         if not is_member_study:
             raise
@@ -142,7 +146,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "entry": details.study,
         "client_state": client_state,
         "notes": [*list_notes(status), *describe_rejections(rejected_updates), *_describe_progress(view)],
-        "standings": {standing.client: describe_standing(standing) for standing in status.decisions},
+        "standings": {standing.client: describe_standing(standing, status.outsiders) for standing in status.decisions},
         "answers": {answer.client: answer for answer in status.answers},
         "name_state": name_state,
         "sections": sections,

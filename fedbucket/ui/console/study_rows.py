@@ -8,7 +8,7 @@ from flask import request
 
 from fedbucket.aggregator.diagnostics.inspection import Status
 from fedbucket.learners.results.study import Answer
-from fedbucket.reports.content.decisions import list_exceptions
+from fedbucket.reports.content.decisions import describe_own_decision, list_exceptions
 from fedbucket.reports.render.text import mark_notices, mark_warnings
 from fedbucket.studies.approve.review_summary import SummaryLine, name_kind, shorten
 from fedbucket.studies.monitor.overview import StudyDetails
@@ -168,12 +168,12 @@ def _list_notes(details: StudyDetails) -> Iterable[str | None]:
     # For a finished study without a finding, `_find_answer` shows `study.result`, which includes the next two notes.
     result_shows_warnings = status is not None and not has_answer and status.finished
     if status is not None and not result_shows_warnings:
-        yield "; ".join(list_exceptions(status.decisions, status.missing))  # such as "approval expired: lyon"
+        yield "; ".join(list_exceptions(status.decisions, status.missing, status.outsiders))
         yield status.outcome.warning if status.outcome else None
     has_decided = study.decision not in (None, "undecided")
     is_taking_part = study.decision == "approved" and study.state != "waiting"
-    if has_decided and not is_taking_part:
-        yield f"your decision: {study.decision}"
+    if study.decision and (study.is_outsider or (has_decided and not is_taking_part)):
+        yield f"your decision: {describe_own_decision(study.decision, study.is_outsider)}"
     yield study.table_warning
     yield study.budget_warning
     if study.rejected:

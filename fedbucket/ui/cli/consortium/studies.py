@@ -14,6 +14,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.visible import escape_invisible
+from fedbucket.reports.content.decisions import name_own_decision
 from fedbucket.studies.budget.balances import (
     Balance,
     FurtherStudies,
@@ -133,7 +134,7 @@ def _format_table(studies: Sequence[StudyOverview]) -> Iterator[str]:
     """Yield a heading and one line per study. The column of decisions appears only for a member."""
     names = [study.federation for study in studies]
     name_width = max(len(text) for text in ["study", *names])
-    decisions = [study.decision for study in studies if study.decision]
+    decisions = [_name_decision(study) for study in studies if study.decision]
     decision_width = max(len(text) for text in ["your decision", *decisions])
 
     def format_row(name: str, state: str, rounds: str, decision: str, outcome: str) -> str:
@@ -145,7 +146,11 @@ def _format_table(studies: Sequence[StudyOverview]) -> Iterator[str]:
     yield format_row("study", "state", "rounds", "your decision", "result")
     for study in studies:
         rounds = f"{study.round}/{study.rounds}" if study.rounds else "-"
-        yield format_row(study.federation, study.state, rounds, study.decision or "", _describe_outcome(study))
+        yield format_row(study.federation, study.state, rounds, _name_decision(study), _describe_outcome(study))
+
+
+def _name_decision(study: StudyOverview) -> str:
+    return name_own_decision(study.decision or "", study.is_outsider)
 
 
 def _describe_outcome(study: StudyOverview) -> str:
