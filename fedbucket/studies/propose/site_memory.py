@@ -3,7 +3,7 @@
 `benchmarks.training.site_memory` measures these constants.
 """
 
-from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.notices import Code, Notice
 from fedbucket.protocol.settings import DpSgdPrivacy, FederationSettings
 from fedbucket.protocol.weights.layout import Layout
 from fedbucket.wording import SPACE
@@ -14,6 +14,9 @@ _LIBRARY_BYTES = 0.4 * _GIB  # Python, PyTorch and a cloud's SDK
 _BYTES_PER_WEIGHT = 30
 _DP_SGD_BYTES_PER_WEIGHT = 37
 _OWN_MODULE_BYTES_PER_WEIGHT = 4  # a script keeps its own model beside the one that is trained
+_AZURE_BYTES_PER_WEIGHT = 4  # for a checkpoint in a temporary file, which counts as memory
+_NOT_COUNTED = "Activations, data and any frozen weights come on top."
+_SCRIPT_REMEDY = "Each site must run its script on a machine with that much."
 _REMEDY = (
     "A site that needs more can raise `memory_gib` in Google Cloud, or train in a job (`fedbucket join --job IMAGE`)."
 )
@@ -24,9 +27,12 @@ def forecast_site_memory(settings: FederationSettings, model: Layout) -> float:
     bytes_per_weight = _DP_SGD_BYTES_PER_WEIGHT if isinstance(settings.privacy, DpSgdPrivacy) else _BYTES_PER_WEIGHT
     if settings.is_external:
         bytes_per_weight += _OWN_MODULE_BYTES_PER_WEIGHT
-    # The constants are for float32 weights. A float64 one takes at most twice as much.
-    weights = sum(tensor.count * (2 if tensor.dtype == "F64" else 1) for tensor in model.floating)
-    return _LIBRARY_BYTES + bytes_per_weight * weights
+    return _LIBRARY_BYTES + bytes_per_weight * _count_weights(model)
+
+
+def _count_weights(model: Layout) -> int:
+    """Count float32 weights, for which the constants hold. A float64 one takes at most twice as much."""
+    return sum(tensor.count * (2 if tensor.dtype == "F64" else 1) for tensor in model.floating)
 
 
 def note_site_memory(settings: FederationSettings, model: Layout | None) -> list[Notice]:
@@ -37,8 +43,14 @@ def note_site_memory(settings: FederationSettings, model: Layout | None) -> list
     if gib <= _FUNCTION_GIB / 2:
         return []
     needed = f"Each site needs about {gib:.1f}{SPACE}GiB of memory"
+    if settings.is_external:  # a script never runs in a function
+        code: Code = "in-memory" if gib > _FUNCTION_GIB else "large-memory"
+        return [Notice(code, f"{needed}.", _NOT_COUNTED, _SCRIPT_REMEDY)]
+
+    gib_in_azure = gib + _AZURE_BYTES_PER_WEIGHT * _count_weights(model) / _GIB
+    needed += f", or {gib_in_azure:.1f}{SPACE}GiB in Azure"
     available = f"{_FUNCTION_GIB}{SPACE}GiB"
-    detail = "Activations, data and any frozen weights come on top."
-    if gib > _FUNCTION_GIB:
-        return [Notice("in-memory", f"{needed}, but a default cloud function has only {available}.", detail, _REMEDY)]
-    return [Notice("large-memory", f"{needed}, and a default cloud function has {available}.", detail, _REMEDY)]
+    if gib_in_azure > _FUNCTION_GIB:
+        sentence = f"{needed}, but a default cloud function has only {available}."
+        return [Notice("in-memory", sentence, _NOT_COUNTED, _REMEDY)]
+    return [Notice("large-memory", f"{needed}, and a default cloud function has {available}.", _NOT_COUNTED, _REMEDY)]

@@ -20,7 +20,7 @@ def describe_model(millions, dtype="F32"):
 
 @pytest.mark.parametrize(
     ("millions", "label", "figure"),
-    [(55, None, ""), (74, "note", "2.5"), (110, "note", "3.5"), (140, "warning", "4.3")],
+    [(55, None, ""), (74, "note", "2.5"), (110, "note", "3.5"), (120, "warning", "3.8"), (140, "warning", "4.3")],
 )
 def test_a_note_above_half_of_a_function_and_a_warning_above_all_of_it(millions, label, figure):
     notices = note_site_memory(study("none"), describe_model(millions))
@@ -29,6 +29,20 @@ def test_a_note_above_half_of_a_function_and_a_warning_above_all_of_it(millions,
         text = " ".join(str(notice).split())
         assert f"about {figure} GiB" in text
         assert all(word in text for word in ("Activations", "memory_gib", "--job"))
+
+
+def test_a_model_that_only_azure_cannot_hold_has_both_figures():
+    (notice,) = note_site_memory(study("none"), describe_model(120))
+    assert "or 4.2 GiB in Azure" in " ".join(str(notice).split())
+
+
+@pytest.mark.parametrize(("millions", "label"), [(74, "note"), (120, "warning")])
+def test_a_script_gets_no_advice_about_functions(millions, label):
+    script = study("none").model_copy(update={"trainer": "external"})
+    (notice,) = note_site_memory(script, describe_model(millions))
+    assert notice.label == label
+    assert "function" not in str(notice)
+    assert "machine" in notice.remedy
 
 
 def test_the_forecast_follows_the_method_and_the_precision():
