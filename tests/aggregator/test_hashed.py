@@ -5,12 +5,17 @@ from __future__ import annotations
 import dataclasses
 import os
 
+import numpy as np
 import pytest
 
 from fedbucket.aggregator import hashed
 from fedbucket.aggregator.hashed import HashedObject
+from fedbucket.aggregator.next_model import open_member
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import StoreError, VersionMismatch
+from fedbucket.protocol.records import StoredUpdate
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import Piece, read_all
 from tests.support.stores.buckets import Bucket, Clock
 
 SIZE = 1000
@@ -67,3 +72,21 @@ def test_empty_object_can_be_hashed(bucket: Bucket) -> None:
     hashed_object = HashedObject(bucket, "empty")
     assert hashed_object.sha256 == sha256(b"")
     hashed_object.read_into("empty", 0, memoryview(bytearray()))
+
+
+def test_a_forgeable_update_cannot_be_replaced_after_its_hash_was_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = Bucket(Clock())
+    stat = store.stat
+    monkeypatch.setattr(store, "stat", lambda key: dataclasses.replace(stat(key), forgeable=True))
+    data = layout.dump({"weight": np.ones(4, np.float32)}, {})
+    version = store.create("a", data)
+    member = StoredUpdate(
+        client="alder", key="a", version=version, size=len(data), sha256=sha256(data), num_examples=1, norm=2.0
+    )
+    update = open_member(store, member)
+    pieces = [Piece("weight", 0, 4)]
+    np.testing.assert_array_equal(read_all(update, pieces), np.ones(4))
+
+    forge(store, layout.dump({"weight": np.zeros(4, np.float32)}, {}))
+    with pytest.raises(VersionMismatch, match="changed after it was hashed"):
+        read_all(update, pieces)
