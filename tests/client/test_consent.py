@@ -9,8 +9,10 @@ from fedbucket.client import consent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings
 from tests.support.federations.federation import Federation
+from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 from tests.support.stores.buckets import contents
 
@@ -158,6 +160,21 @@ def test_epsilon_is_converted_to_the_budgets_delta(delta: float, epsilon: float)
     consent.check(at_delta(agreeing_to(NOISED, max_epsilon=epsilon * 1.0001), delta), "orchard", NOISED)
     with pytest.raises(ConsentRefused, match="max_epsilon"):
         consent.check(at_delta(agreeing_to(NOISED, max_epsilon=epsilon * 0.9999), delta), "orchard", NOISED)
+
+
+def test_the_epsilon_if_masks_fail_is_limited_at_the_budgets_delta():
+    settings = masked_settings(privacy=PRIVATE | {"unit": "example"})
+    epsilon = epsilon_if_masks_fail(settings)
+    assert epsilon is not None
+    agreement = {"key": "env:KEY", "max_epsilon": 100.0}
+    at_the_limit = agreeing_to(settings, max_epsilon_if_masks_fail=epsilon, **agreement)
+    assert consent.check(at_the_limit, "orchard", settings) == at_the_limit.agreement[0]
+
+    lower_limit = agreeing_to(settings, max_epsilon_if_masks_fail=0.999 * epsilon, **agreement)
+    with pytest.raises(ConsentRefused, match="max_epsilon_if_masks_fail"):
+        consent.check(lower_limit, "orchard", settings)
+    with pytest.raises(ConsentRefused, match="max_epsilon_if_masks_fail"):
+        consent.check(at_delta(at_the_limit, 1e-6), "orchard", settings)
 
 
 def test_dp_sgd_with_a_smaller_delta_is_accepted():

@@ -9,10 +9,9 @@ import torch
 
 import fedbucket
 from fedbucket.deployment.connect import connection, selection, waiting
-from fedbucket.deployment.connect.refusals import require_epsilon_within
 from fedbucket.local.emulators.functions import format_toml
 from fedbucket.protocol.errors import ConsentRefused, SettingsError, TaskError
-from fedbucket.protocol.settings import Budget, FederationSettings, read_client
+from fedbucket.protocol.settings import FederationSettings, read_client
 from tests.support.federations.connected import EXAMPLES, Federation, poll
 from tests.support.neural.tasks import study
 
@@ -49,12 +48,6 @@ def test_a_script_limits_epsilon(tmp_path):
         with pytest.raises(SettingsError, match="max_epsilon"):
             connect(federation, invalid)
     assert poll(connect(federation, 4)).train(MODEL, ROWS)
-
-
-def test_a_large_delta_does_not_pass_the_limit():
-    budget = Budget(unit="example", adjacency="add-or-remove", epsilon=20.0, delta=1e-9)
-    with pytest.raises(ConsentRefused, match="at the budget's δ"):
-        require_epsilon_within(8, budget, study("example"))
 
 
 def test_the_limit_refuses_no_noise_whatever_another_reading_shows(tmp_path, monkeypatch):
