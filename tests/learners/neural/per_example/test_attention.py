@@ -1,12 +1,14 @@
 """Attention under example-level DP matches torch's implementation."""
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, linear, multi_head_attention_forward
 
+from fedbucket.learners.neural.per_example.attention import multi_head_attention
 from fedbucket.learners.neural.per_example.layer_hooks import Taps
 from tests.support.neural.clipped import clipped_gradient_sum, reference_clipped_sum
 
@@ -75,3 +77,38 @@ def test_dropout_applies_only_in_training(call: str, training: bool) -> None:
             assert not is_repeatable
         else:
             assert is_repeatable
+
+
+@pytest.mark.parametrize(
+    ("argument", "shape", "dtype", "is_fast"),
+    [
+        ("attn_mask", (5, 5), torch.float32, True),
+        ("attn_mask", (5, 5), torch.bool, False),
+        ("attn_mask", (6, 5, 5), torch.float32, False),  # 2 sequences × 3 heads
+        ("key_padding_mask", (2, 5), torch.float32, True),
+        ("key_padding_mask", (2, 5), torch.bool, False),
+    ],
+)
+def test_only_an_additive_mask_for_all_heads_takes_the_fast_path(
+    argument: str, shape: tuple[int, ...], dtype: torch.dtype, is_fast: bool
+) -> None:
+    torch.manual_seed(0)
+    layer = nn.MultiheadAttention(embed_dim=12, num_heads=3)
+    x = torch.randn(5, 2, 12)
+    mask = torch.rand(shape) < 0.4
+    mask[..., 0] = False  # every token can attend to the first
+    arguments = {
+        **dict.fromkeys(("query", "key", "value"), x),
+        **dict.fromkeys(("in_proj_bias", "out_proj_bias", "bias_k", "bias_v")),
+        "embed_dim_to_check": 12,
+        "num_heads": 3,
+        "in_proj_weight": layer.in_proj_weight,
+        "out_proj_weight": layer.out_proj.weight,
+        "add_zero_attn": False,
+        "dropout_p": 0.0,
+        "need_weights": False,
+        argument: mask.to(dtype),
+    }
+    taps = Mock(linear=Mock(wraps=linear))
+    torch.testing.assert_close(multi_head_attention(taps, **arguments), multi_head_attention_forward(**arguments))
+    assert taps.linear.called == is_fast
