@@ -156,10 +156,13 @@ def list_features():
         {"rounds": 5},
         {"strategy": {"name": "fedadam", "learning_rate": 0.01, "weight_decay": 0.1}},
     ]
+    fedavg = {"learning_rate": 1.0, "optimizer": "adamw", "moment_weights": True}
+    exact = {"privacy": {"mechanism": "none"}}
+    newer_methods = [(None, exact | {"train": fedavg | {"fedavg_version": version}}) for version in (1, 2)]
     custom_loop = (None, {"trainer": "external"})
     table_features = [(table, {}) for table in tables]
     other_features = [({}, other) for other in others]
-    return [custom_loop, *table_features, *other_features]
+    return [custom_loop, *newer_methods, *table_features, *other_features]
 
 
 def list_combinations():

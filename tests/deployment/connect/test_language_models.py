@@ -107,7 +107,7 @@ def test_a_trainer_submits_a_model_with_tied_embeddings(guide, tmp_path):
 @pytest.mark.parametrize(("perplexity", "warnings"), [(20.0, 0), (40.0, 1)])
 def test_a_setback_is_judged_by_the_perplexity(perplexity, warnings):
     final = Scores(rows=1000, metrics={"accuracy": 0.1, "loss": math.log(perplexity), "perplexity": perplexity})
-    comparison = SimpleNamespace(federated={"": final}, constant={}, initial={})
+    comparison = SimpleNamespace(federated={"": final}, constant={}, initial={}, pooled={})
     rounds = [{"round": 0, "metrics": {"accuracy": 0.3, "loss": math.log(25), "perplexity": 25.0}}]
     assert len(list(warn_of_setbacks(comparison, rounds, federation_settings()))) == warnings
 

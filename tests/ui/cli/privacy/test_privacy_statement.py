@@ -106,7 +106,8 @@ def test_missing_ledger_is_not_opened_silently(run_fedbucket):
     assert "`state`" in run_fedbucket("run", SETTINGS, "--charge-ledgers", status=1)
     add_state_folders()
     assert "privacy open" in run_fedbucket("statistics", SETTINGS, status=1)
-    assert not list(Path("state-a").rglob("*.json"))
+    stored = [path.name for path in Path("state-a").rglob("*") if path.is_file() and not path.name.startswith(".")]
+    assert stored == ["reading.json"]  # it only says how cells are read: there is no ledger and no release
 
 
 @pytest.mark.lengthy
