@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from fedbucket.learners.results.exhibits import Exhibit
 from fedbucket.learners.results.stored_tables import DataTable
-from fedbucket.learners.results.study import Answer, StudyResult
+from fedbucket.learners.results.study import Answer, ModelComparison, StudyResult
 from fedbucket.protocol.errors import MadeUpRows
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
@@ -40,6 +40,7 @@ def mark_result(result: StudyResult) -> StudyResult:
         data=tuple(map(mark_data, result.data)),
         main_figures=mark_data(result.main_figures) if result.main_figures else None,
         is_made_up=True,
+        comparison=_mark_comparison(result.comparison) if result.comparison else None,
     )
 
 
@@ -51,6 +52,13 @@ def _mark_answer(answer: Answer | None) -> Answer | None:
     if answer is None:
         return None
     return answer._replace(before=f"{MARK}: {answer.before}")
+
+
+def _mark_comparison(comparison: ModelComparison) -> ModelComparison:
+    table = replace(comparison.table, caption=f"{MARK}: {comparison.table.caption}")
+    verdict = tuple(sentence._replace(before=f"{MARK}: {sentence.before}") for sentence in comparison.verdict)
+    findings = tuple(f"{MARK}: {sentence}" for sentence in comparison.findings)
+    return ModelComparison(table, verdict, findings)
 
 
 def _mark_exhibit(exhibit: Exhibit) -> Exhibit:

@@ -24,6 +24,20 @@ class Answer(NamedTuple):
 
 
 @dataclass(frozen=True)
+class ModelComparison:
+    """The table that compares the federated model with its baselines, and the sentences that go with it.
+
+    Attributes:
+        verdict: at most two sentences on the significant differences.
+        findings: the sentences on what the study itself released, such as its private score.
+    """
+
+    table: Table
+    verdict: tuple[Answer, ...]
+    findings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
 class StudyResult:
     """A study's findings.
 
@@ -34,7 +48,7 @@ class StudyResult:
         answer: the main finding in one sentence; None if the study has no result.
         context: sentences below the answer.
         notices: everything that qualifies the answer. Outputs show them beside it.
-        exhibits: the tables and figures for a paper. The first table is the one that a terminal shows.
+        exhibits: the tables and figures for a paper. Without a `comparison`, a terminal shows the first table.
         details: further tables and figures, which a page shows in a collapsed section.
         methods: the sentences of the methods paragraph.
         estimates: the model's metrics on held-out rows, by which runs are compared.
@@ -45,6 +59,8 @@ class StudyResult:
         released_answer: the answer from the study's released sums. It is set only if `answer` instead uses exact
             numbers, which only a local run can compute.
         is_made_up: whether the study was a rehearsal on made-up rows.
+        comparison: set for a finished local run that scored its model. An output opens with it, in place of `answer`
+            and `context`, which have the same sentences. Its table is also among the `exhibits`.
     """
 
     title: str
@@ -62,6 +78,7 @@ class StudyResult:
     released_answer: Answer | None = None
     main_figures: DataTable | None = None
     is_made_up: bool = False
+    comparison: ModelComparison | None = None
 
     def as_released(self) -> "StudyResult":
         """Return the result to publish. `released_answer` replaces the exact answer, which moves to `context`."""

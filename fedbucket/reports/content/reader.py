@@ -75,9 +75,16 @@ def read_result(
     if run.finished:
         context = [*findings.context, *_list_comparison_context(run, findings, comparison)]
 
+    answer = _choose_answer(run, findings, comparison)
+    model_comparison = None
+    if answer and comparison.comparison:
+        own_sentences = [str(sentence) for sentence in (findings.answer, *findings.context) if sentence]
+        model_comparison = replace(comparison.comparison, findings=tuple(own_sentences))
+
     result = replace(
         findings,
-        answer=_choose_answer(run, findings, comparison),
+        answer=answer,
+        comparison=model_comparison,
         context=tuple(context),
         notices=without_repeats(notices),
         exhibits=(*findings.exhibits, *comparison.exhibits),

@@ -1,6 +1,6 @@
 """Averages over sites, and phrases, for comparing a local run's model with its baselines.
 
-Both the report's text (`baselines.py`) and its tables (`baseline_exhibits.py`) use them.
+The table of models (`model_comparison.py`) and the report's other tables (`baseline_exhibits.py`) use them.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,6 @@ from fedbucket.learners.results.comparison import MODEL_ORDER, ClientResult, met
 from fedbucket.reports.content.facts import RunFacts
 from fedbucket.wording import capitalize_first
 
-OWN_ROWS = "the sites' own held-out rows"
 BASELINE_TRAINING = (
     "Local-only models are trained on one site's data, and the pooled model on all data, both without noise "
     "and until they stop improving or reach a training limit."

@@ -14,5 +14,5 @@ def render_cell(result: StudyResult, answer: str, privacy: str) -> str:
         if svg is not None:
             figure = Download(exhibit.caption, f"{exhibit.name}.svg", "image/svg+xml", svg.encode())
             break
-    table = next(result.list_tables(), None)
+    table = result.comparison.table if result.comparison else next(result.list_tables(), None)
     return fill("notebook.html", result=result, answer=answer, table=table, figure=figure, privacy=privacy)

@@ -9,6 +9,9 @@ from markupsafe import Markup, escape
 from fedbucket import wording
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.comparison import metric_order
+from fedbucket.learners.results.exhibits import Exhibit, Figure
+from fedbucket.learners.results.privacy import INCOMPLETE
+from fedbucket.learners.results.study import StudyResult
 from fedbucket.reports.content import ending, masked_rounds, round_findings
 from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.measurements import list_data
@@ -47,6 +50,8 @@ def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any
         "pause": pause,
         "run": run,
         "result": result,
+        "exhibits": _arrange_exhibits(result),
+        "guarantee": _state_guarantee(result),
         "title": recorded.title,
         "downloads": downloads,
         "has_docx_extra": has_docx_extra(),
@@ -57,6 +62,23 @@ def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any
         "keep_whole": keep_whole,
         **_describe_protocol(run, recorded.summary),
     }
+
+
+def _arrange_exhibits(result: StudyResult) -> list[Exhibit]:
+    """Return the exhibits below the header. If the header has the table of models, the first chart follows it."""
+    if result.comparison is None:
+        return list(result.exhibits)
+    exhibits = [exhibit for exhibit in result.exhibits if exhibit != result.comparison.table]
+    first_chart = next((exhibit for exhibit in exhibits if isinstance(exhibit, Figure)), None)
+    return sorted(exhibits, key=lambda exhibit: exhibit is not first_chart)
+
+
+def _state_guarantee(result: StudyResult) -> str | None:
+    """Return ε with its unit, δ and the larger ε; None if there is no guarantee to state, which a notice then says."""
+    privacy = result.privacy
+    if privacy is None or not privacy.is_private or privacy.brief == INCOMPLETE:
+        return None
+    return privacy.brief
 
 
 def keep_whole(text: str) -> Markup:

@@ -1,16 +1,17 @@
 """The `Run` that `fedbucket.simulate` returns, which outlives its folder."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from fedbucket.extras import wrap_user_errors
 from fedbucket.files import replacing
-from fedbucket.learners.tasks.score_results import PRIVATE_SCORE
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.records import Receipt
-from fedbucket.reports.content.baseline_exhibits import tabulate_rivals
-from fedbucket.reports.render.text import describe_table, wrap_line
+from fedbucket.reports.content.baseline_exhibits import tabulate_labels
+from fedbucket.reports.content.model_comparison import compare_models
+from fedbucket.reports.render.text import describe_comparison, describe_table, wrap_line
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.run import Run
 
@@ -30,20 +31,20 @@ class RehearsedRun(Run):
 
     def describe(self) -> list[str]:
         """Return the comparison, the notes and the privacy statement, as lines for a terminal."""
-        lines = []
-        has_private_score = PRIVATE_SCORE in self._recorded.summary
-        if has_private_score:
-            lines += wrap_line(self.result.answer or self.ending)
-        tables = list(tabulate_rivals(self._recorded.run))
-        for table in tables:
+        run = self._recorded.run
+        opening = self._recorded.result.comparison
+        in_full = compare_models(run, is_rehearsal=True, with_other_metrics=True)
+        lines = [""]
+        if opening and in_full:
+            lines += describe_comparison(replace(in_full, findings=opening.findings))
+        else:
+            for text in (self.result.answer or self.ending, *self._recorded.result.context):
+                lines += wrap_line(text)
+        for table in tabulate_labels(run):
             lines += describe_table(table)
-        has_only_test_table = bool(tables) and tables[-1].name in ("rivals", "labels")  # the answer would repeat it
-        sentences = list(self._recorded.result.context)
-        if not has_only_test_table and not has_private_score:
-            sentences.insert(0, self.result.answer or self.ending)
-        notes = [notice.line for notice in self.result.notices if notice.severity == "note"]
         lines.append("")
-        for text in (*sentences, *notes, f"Privacy: {self.result.privacy}"):
+        notes = [notice.line for notice in self.result.notices if notice.severity == "note"]
+        for text in (*notes, f"Privacy: {self.result.privacy}"):
             lines += wrap_line(text)
         return lines
 

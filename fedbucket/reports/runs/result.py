@@ -88,7 +88,7 @@ class Result:
             lines.append(explain_no_answer(self._recorded.run))
         lines += describe_answer(self._found)
         main_table = next(self._found.list_tables(), None)
-        if main_table is not None:
+        if main_table is not None and self._found.comparison is None:
             lines += describe_table(main_table)
         return "\n".join([*lines, "", one_line(f"Privacy: {self.privacy}")])
 

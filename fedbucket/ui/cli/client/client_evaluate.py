@@ -9,7 +9,12 @@ import click
 from fedbucket.aliases import renamed_arguments
 from fedbucket.files import private_scratch
 from fedbucket.learners.results.comparison import BEST_ALONE, MetricComparison, metric_order
+from fedbucket.learners.results.exhibits import CI
+from fedbucket.learners.results.gains import gain_over_local
+from fedbucket.learners.results.model_table import ScoredRows, tabulate_models
 from fedbucket.learners.results.scores import ClientEvaluation, gains, has_known_direction, note_unknown_directions
+from fedbucket.learners.results.study import Answer, ModelComparison
+from fedbucket.learners.results.verdict import is_tested, judge_gain
 from fedbucket.protocol.errors import NotFound, SettingsError
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.privacy.statement import NOT_NOISED
@@ -17,15 +22,15 @@ from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import ClientSettings, read_client
 from fedbucket.protocol.stores import Store, open_store
 from fedbucket.protocol.visible import escape_invisible
+from fedbucket.reports.render.text import describe_comparison
 from fedbucket.reports.runs.client_buckets import find_federation, list_own_studies, open_federation
 from fedbucket.reports.runs.watch import status_of
 from fedbucket.studies.evaluate.client_evaluation import can_evaluate, evaluate_global_model
 from fedbucket.studies.evaluate.own_study import open_study
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.ui.cli.naming import study_option
-from fedbucket.ui.cli.output.results import results_table
 from fedbucket.ui.cli.terminal import FILE, plain_errors
-from fedbucket.wording import label, metric
+from fedbucket.wording import format_gain, label, metric
 
 
 @click.command(name="evaluate")
@@ -108,23 +113,38 @@ def format_evaluation(evaluation: ClientEvaluation) -> str:
     """Format an evaluation as a table of the global model and its baselines."""
     if evaluation.alone is None:  # no rows are held out, so no local-only model was scored
         return _describe_fit(evaluation)
-    constant_label = evaluation.constant.answer if evaluation.constant else "constant"  # such as "majority class"
-    title = f"on {evaluation.federated.rows} held-out rows"
-    lines = [f"{evaluation.federation}, model {evaluation.round}:"]
-    lines += results_table(title, constant_label, _compare_models(evaluation))
-    if evaluation.best_alone is not None:
-        lines.append("The better local model was chosen on your training rows, so the other one may score higher here.")
+    lines = [f"{evaluation.federation}, model {evaluation.round}:", ""]
+    results = _compare_models(evaluation)
+    if results:
+        lines += describe_comparison(_present_comparison(evaluation, list(results.values())))
+    else:
+        lines.append(f"No metric is finite on your {evaluation.federated.rows:,} held-out rows.")
     notices = [*evaluation.notices, *note_unknown_directions(evaluation.federated.metrics)]
     lines += [escape_invisible(notice.line) for notice in notices]
-    lines.append(f"privacy: {NOT_NOISED}")
+    lines += ["", f"privacy: {NOT_NOISED}"]
     return "\n".join(lines)
+
+
+def _present_comparison(evaluation: ClientEvaluation, results: list[MetricComparison]) -> ModelComparison:
+    """Return the table with every metric, and the verdict on the first."""
+    leading, *others = results
+    name = leading.metric
+    scored = ScoredRows(f"your {evaluation.federated.rows:,} held-out rows", leading.values, others)
+    constant = evaluation.constant.answer if evaluation.constant else None  # such as "majority class"
+    table = tabulate_models(name, [scored], constant=constant)
+
+    gain = gain_over_local(leading)
+    verdict = [judge_gain(f"By {label(name)}, on your rows", gain)]
+    if gain is not None and is_tested(gain):
+        unit = " in percentage points" if name == "accuracy" else ""
+        verdict.append(Answer(f"Its gain{unit}, with the {CI}, is ", format_gain(name, gain), "."))
+    return ModelComparison(table, tuple(verdict))
 
 
 def _compare_models(evaluation: ClientEvaluation) -> dict[str, MetricComparison]:
     """Return, by metric, each model's value and the global model's gain over each baseline."""
     candidates = {
         "alone": evaluation.alone,
-        "alone_boosting": evaluation.alone_boosting,
         BEST_ALONE: evaluation.best_alone,
         "constant": evaluation.constant,
     }

@@ -5,8 +5,10 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.results.comparison import MODEL_ORDER, MetricComparison
+from fedbucket.learners.results.comparison import MetricComparison
+from fedbucket.learners.results.model_table import ScoredRows, tabulate_models
 from fedbucket.learners.results.rounding import describe_count
+from fedbucket.learners.results.study import ModelComparison
 from fedbucket.protocol import shell
 from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS, list_subjects
@@ -18,6 +20,8 @@ from fedbucket.reports.render.text import (
     COLUMNS,
     abridge_table,
     align,
+    describe_answer,
+    describe_comparison,
     describe_result,
     list_warnings,
     one_line,
@@ -25,18 +29,18 @@ from fedbucket.reports.render.text import (
 )
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.journal import read_rounds
-from fedbucket.wording import DASH, count, duration, format_gain, metric, model_label
+from fedbucket.wording import count, duration, metric
 
 MAX_LINES = 15
-"""The maximum number of lines of a run's results, not counting warnings. Only the table is shortened to meet it."""
+"""The lines, without warnings, to which a run's main table is shortened. A comparison of models is never shortened."""
 _MAX_TABLE_LINES = 7
-_MAX_METRICS = 3  # metrics side by side
-_METRICS_PER_SPLIT_TABLE = 2
 _INDENT = " " * len("Privacy  ")
 
 
 def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool = False) -> str:
-    """Return the study's answer and warnings, the top of its main table, its privacy guarantee and the next step.
+    """Return the study's result and warnings, its privacy guarantee and the next step.
+
+    The result is the comparison of models or, without one, the answer and the top of the main table.
 
     Args:
         verbose: return every table, the methods, and what ε does not cover.
@@ -44,6 +48,8 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
     recorded = Recorded(summary, read_rounds(folder.rounds), scores={})
     study_result = recorded.result
     header = wrap_line(_describe_ending(recorded))
+    if study_result.comparison:
+        header.append("")
     footer = [
         *_describe_best(folder, recorded.fields.best),
         *describe_privacy(recorded, verbose),
@@ -53,6 +59,8 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
         details = describe_result(study_result, with_details=True)
         methods = wrap_line(" ".join(study_result.methods))
         return "\n".join([*header, *details, "", "Methods", *methods, "", *footer])
+    if study_result.comparison:
+        return "\n".join([*header, *describe_answer(study_result), "", *footer])
 
     lines = list(header)
     for text in (study_result.answer, *study_result.context):
@@ -160,42 +168,13 @@ def relative_path(path: Path) -> Path:
 
 
 def results_table(title: str, constant: str, results: Mapping[str, MetricComparison]) -> list[str]:
-    """Return a table of each model's metrics on the same rows, and of the federated model's gain over each model.
-
-    Args:
-        title: a description of the rows.
-        constant: the name of the constant baseline.
-        results: the models' values and gains, by metric.
-    """
-    if len(results) > _MAX_METRICS:  # too wide, so split the table
-        entries = list(results.items())
-        lines = []
-        for start in range(0, len(entries), _METRICS_PER_SPLIT_TABLE):
-            lines += results_table(title, constant, dict(entries[start : start + _METRICS_PER_SPLIT_TABLE]))
-        return lines
-
-    header = [title]
-    for name in results:
-        header += [name, "federated gains"]
-    rows = [header]
-    for model in MODEL_ORDER:
-        if not any(model in comparison.values for comparison in results.values()):
-            continue
-        row = [model_label(model, constant)]
-        for comparison in results.values():
-            row += _format_value_and_gain(comparison, model)
-        rows.append(row)
-    return table(rows)
-
-
-def _format_value_and_gain(comparison: MetricComparison, model: str) -> tuple[str, str]:
-    value = DASH
-    if model in comparison.values:
-        value = metric(comparison.metric, comparison.values[model])
-    gain = ""
-    if model in comparison.gains:
-        gain = format_gain(comparison.metric, comparison.gains[model])
-    return value, gain
+    """Return the table of models for one set of rows, after an empty line. It is kept for users of 0.4.0."""
+    if not results:
+        return []
+    leading, *others = results.values()
+    scored = ScoredRows(title.removeprefix("on "), leading.values, others)
+    models = tabulate_models(leading.metric, [scored], constant=constant)
+    return ["", *describe_comparison(ModelComparison(models, verdict=()))]
 
 
 def table(rows: Sequence[Sequence[str]]) -> list[str]:
