@@ -58,7 +58,7 @@ def _mark_comparison(comparison: ModelComparison) -> ModelComparison:
     table = replace(comparison.table, caption=f"{MARK}: {comparison.table.caption}")
     verdict = tuple(sentence._replace(before=f"{MARK}: {sentence.before}") for sentence in comparison.verdict)
     findings = tuple(f"{MARK}: {sentence}" for sentence in comparison.findings)
-    return ModelComparison(table, verdict, findings)
+    return replace(comparison, table=table, verdict=verdict, findings=findings)
 
 
 def _mark_exhibit(exhibit: Exhibit) -> Exhibit:

@@ -29,12 +29,22 @@ class ModelComparison:
 
     Attributes:
         verdict: at most two sentences on the significant differences.
+        figures: a clause with the scores behind the first sentence, for an output that lacks the table.
         findings: the sentences on what the study itself released, such as its private score.
     """
 
     table: Table
     verdict: tuple[Answer, ...]
+    figures: str = ""
     findings: tuple[str, ...] = ()
+
+    @property
+    def answer(self) -> Answer:
+        """The verdict's first sentence with its figures, which can be read without the table."""
+        first = self.verdict[0]
+        if not self.figures:
+            return first
+        return first._replace(after=f"{first.after.removesuffix('.')}; {self.figures}.")
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,6 @@ from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.site_comparison import (
     BASELINE_TRAINING,
     average_sites,
-    describe_split,
     list_site_metrics,
 )
 from fedbucket.wording import label, metric
@@ -58,7 +57,8 @@ def compare_models(run: RunFacts, *, is_rehearsal: bool, with_other_metrics: boo
     if any(scored.other_metrics for scored in row_sets):
         first = verdict[0]
         verdict[0] = first._replace(before=f"By {label(name)}, {first.before[0].lower()}{first.before[1:]}")
-    return ModelComparison(table, tuple(verdict))
+    leading_rows = row_sets[0] if _leads_with_test_set(run, name, is_rehearsal) else row_sets[-1]
+    return ModelComparison(table, tuple(verdict), _describe_figures(name, leading_rows))
 
 
 def _choose_metric(run: RunFacts) -> str | None:
@@ -112,8 +112,22 @@ def _state_score(name: str, scored: ScoredRows) -> Answer:
     return Answer(f"On {scored.rows}, the federated model's ", score, "; its gain over a local one was not tested.")
 
 
+def _describe_figures(name: str, scored: ScoredRows) -> str:
+    clause = f"the federated model's {label(name)} was {metric(name, scored.values['federated'])}"
+    local = scored.values.get(BEST_ALONE, scored.values.get("alone"))
+    if local is None:  # a site's local-only model has failed
+        return clause
+    return f"{clause}, against {metric(name, local)} for local ones"
+
+
+def _leads_with_test_set(run: RunFacts, name: str, is_rehearsal: bool) -> bool:
+    """Return whether the test set is larger than the sites' own rows. The choice ignores which is more favourable."""
+    own_rows = sum(client.rows for client in _list_own_sites(run, name))
+    return not is_rehearsal and (run.test_examples or 0) > own_rows
+
+
 def _judge_models(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
-    """Return one or two sentences. The larger set of rows comes first, whichever is more favourable."""
+    """Return one or two sentences: on each set of rows, or on the sites' own rows before and after personalising."""
     own_sites = _list_own_sites(run, name)
     if not own_sites:
         test_sites = [client for client in run.by_client if not client.uses_own_rows]
@@ -127,8 +141,9 @@ def _judge_models(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
     on_own_rows = judge_sites(opening, gains)
     if name in run.results and not is_rehearsal:
         on_test_set = _judge_test_set(run, name)
-        has_larger_test_set = (run.test_examples or 0) > sum(client.rows for client in own_sites)
-        return [on_test_set, on_own_rows] if has_larger_test_set else [on_own_rows, on_test_set]
+        if _leads_with_test_set(run, name, is_rehearsal):
+            return [on_test_set, on_own_rows]
+        return [on_own_rows, on_test_set]
 
     personalized: dict[str, Gain | None] = dict.fromkeys(gains)
     personalized |= {client.client: client.personalized_gains.get(name) for client in own_sites}
@@ -137,7 +152,7 @@ def _judge_models(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
     if not any(personalized.values()) or not is_informative:
         return [on_own_rows]
     model = "a personalised model (no differential privacy)" if run.private else "a personalised model"
-    return [on_own_rows, judge_sites("There", personalized, model)]
+    return [on_own_rows, judge_sites("On those rows", personalized, model)]
 
 
 def _list_gains(run: RunFacts, scored_sites: Sequence[ClientResult], name: str) -> dict[str, Gain | None]:
@@ -159,6 +174,3 @@ def _list_notes(run: RunFacts, models: Collection[str]) -> Iterator[str]:
         yield PERSONALIZED_NOTE.replace("`", "")
     if len(run.by_client) > 1:
         yield _MEANS_NOTE
-    split = describe_split(run)
-    if split:
-        yield split

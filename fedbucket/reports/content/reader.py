@@ -78,8 +78,7 @@ def read_result(
     answer = _choose_answer(run, findings, comparison)
     model_comparison = None
     if answer and comparison.comparison:
-        own_sentences = [str(sentence) for sentence in (findings.answer, *findings.context) if sentence]
-        model_comparison = replace(comparison.comparison, findings=tuple(own_sentences))
+        model_comparison = replace(comparison.comparison, findings=tuple(_list_own_findings(run, findings)))
 
     result = replace(
         findings,
@@ -220,6 +219,13 @@ def _choose_answer(run: RunFacts, findings: StudyResult, comparison: StudyResult
     if findings.exhibits or rounds == 0 or run.warning:
         return None
     return Answer(f"A model was trained for {count(rounds, 'round')}, but ", "its quality was not measured", ".")
+
+
+def _list_own_findings(run: RunFacts, findings: StudyResult) -> Iterator[str]:
+    """Yield the study's own sentences. Its score gets a label that sets it apart from the table's exact figures."""
+    if findings.answer:
+        yield f"Private score: {findings.answer}" if run.private else str(findings.answer)
+    yield from findings.context
 
 
 def _list_comparison_context(run: RunFacts, findings: StudyResult, comparison: StudyResult) -> Iterator[str]:
