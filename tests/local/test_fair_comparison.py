@@ -82,7 +82,7 @@ def test_a_pretrained_model_is_compared_with_its_result(is_pretrained):
     model = nn.Linear(1, 2, bias=False)
     model.weight.data = is_pretrained * torch.tensor([[-2.0], [2.0]])
     run = rehearse(model, (inputs, 1 - labels), sites=2, test=(inputs, labels), learning_rate=2, baselines=False)
-    assert ("before training" in "\n".join(run.describe())) == is_pretrained
+    assert ("Before training" in "\n".join(run.describe())) == is_pretrained
     assert any("worse than before training" in notice.sentence for notice in run.result.notices) == is_pretrained
 
 

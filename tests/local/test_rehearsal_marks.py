@@ -52,7 +52,8 @@ def test_the_run_gives_no_verdict_on_joining(folder):
     assert "Made-up rows: " in (folder / "output.txt").read_text()
     summary = json.loads((folder / "runs/study/summary.json").read_text())
     assert not summary["alone"]
-    assert "local-only" not in (folder / "output.txt").read_text()
+    assert "local-only" not in (folder / "output.txt").read_text().lower()
+    assert "significantly" not in (folder / "output.txt").read_text()
     assert "made-up rows" in command(folder, "client personalize study/clients/a.toml", status=1)
 
 

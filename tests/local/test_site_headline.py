@@ -8,7 +8,6 @@ import pytest
 from sklearn.metrics import r2_score, roc_auc_score
 
 import fedbucket
-from fedbucket.learners.results.comparison import Gain
 from fedbucket.local.simulator import Simulator
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -44,7 +43,7 @@ def test_inputs_of_pure_noise_get_a_warning(is_binary, score):
     exact = score(frame.y, frame.groupby("site").y.transform("mean"))
     assert read_site_score(result) == pytest.approx(exact, abs=0.08)
     assert "add little" in repr(result)
-    within_sites = float(re.search(r"was (\S+),", repr(result))[1].replace("−", "-"))
+    within_sites = float(re.search(r"own held-out rows +(\S+)", repr(result))[1].replace("−", "-"))
     assert within_sites == pytest.approx(0.5 if is_binary else 0, abs=0.1)
 
 
@@ -61,30 +60,10 @@ def test_effects_that_offset_the_inputs_cause_no_warning():
 
 def test_a_losing_site_learns_what_personalising_achieves():
     result = run(simulate(slopes=(1.5, 1.5, -1.5)), baselines=True)
-    before, after = re.search(r"personalising takes the AUC from (\S+) to (\S+)", repr(result)).groups()
-    assert float(before) < 0.6
+    before, after = re.search(r"own held-out rows +(\S+) +(\S+)", repr(result)).groups()
     assert float(after) > 0.72
-
-
-def test_a_large_loss_does_not_hide_another_losing_site(monkeypatch):
-    gains = {"hill": (0.1, 0.05, 0.15), "lake": (-0.01, -0.05, 0.03), "port": (-0.3, -0.4, -0.2)}
-    by_site = {site: Gain(gain=gain, low=low, high=high) for site, (gain, low, high) in gains.items()}
-    monkeypatch.setattr("fedbucket.reports.content.baselines.gains_of", lambda *_: by_site)
-    result = run(simulate(slopes=(1, 1, 1)).iloc[::3], baselines=True)
-    assert re.findall(r"At\s(\w+),\son\sits\sown\sheld-out\srows,\spersonalising", repr(result)) == ["port", "lake"]
-
-
-def test_small_losses_are_described_neutrally(monkeypatch):
-    by_site = dict.fromkeys(["hill", "lake", "port"], Gain(gain=-0.01, low=-0.05, high=0.03))
-    means = {"federated": 0.7441, "personalized": 0.7442, "alone": 0.75}
-    monkeypatch.setattr("fedbucket.reports.content.baselines.gains_of", lambda *_: by_site)
-    monkeypatch.setattr("fedbucket.reports.content.baselines.average_sites", lambda *_: means)
-    result = run(simulate(slopes=(1, 1, 1)).iloc[::3], baselines=True)
-    text = " ".join(repr(result).split())
-    assert (
-        "At 2 other sites, on their own held-out rows, personalising leaves the AUC at 0.744 (local-only: 0.750)"
-        in text
-    )
+    assert float(after) > float(before) + 0.05
+    assert re.search(r"significantly worse[^.]*port", " ".join(repr(result).split()))
 
 
 @pytest.mark.parametrize("model", ["additive", "glm"])

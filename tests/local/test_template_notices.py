@@ -1,5 +1,7 @@
 """A local run of a task says when its test set or its baselines could mislead."""
 
+import re
+
 import pytest
 
 from tests.support.ui.clinic_folder import change, clinic, run_cli  # noqa: F401
@@ -37,5 +39,6 @@ def test_a_loss_from_personalising_is_stated(tmp_path, run_cli):  # noqa: F811
     with (tmp_path / "strains/task.py").open("a") as task:
         task.write(HOLD_OUT_ALL_STRAINS)
     output = run_cli("run", tmp_path / "strains/federation.toml", "--out", tmp_path / "run", status=0)
-    assert "Personalising lowered the mean accuracy" in output
+    federated, personalized = re.search(r"own held-out rows\s+([\d.]+)\s%\s+([\d.]+)\s%", output).groups()
+    assert float(personalized) <= float(federated) - 5
     assert "constant baseline was fitted to the scored rows" in (tmp_path / "run/report.html").read_text("utf-8")

@@ -73,7 +73,7 @@ def test_a_rehearsal_is_judged_by_its_loss(guide, capsys):
     assert not metrics.get("constant")
     assert "the federated model's loss was" in str(guide["run"].result.answer)
     printed = "".join(capsys.readouterr())
-    assert printed.index("loss") < printed.index("perplexity") < printed.index("accuracy")
+    assert printed.index("Loss") < printed.index("perplexity") < printed.index("accuracy")
 
 
 @pytest.mark.parametrize("privacy", [{"epsilon": None, "local_epochs": 1}, {"epsilon": 4}], ids=["exact", "private"])

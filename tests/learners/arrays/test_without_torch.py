@@ -71,7 +71,7 @@ for file in clients:
     cli("privacy", "open", str(file))
     cli("client", "run", str(file), "--once")
 rounds.sweep(rounds.Parent(open_store(parent), open_store, time_limit=540), "00000000")
-assert "local-only" in cli("client", "evaluate", str(clients[0]))
+assert "Local-only" in cli("client", "evaluate", str(clients[0]))
 evaluation = json.loads(cli("client", "evaluate", str(clients[0]), "--json"))
 print(json.dumps(evaluation))
 """
@@ -106,7 +106,7 @@ def test_the_template_runs_and_loads_without_torch(tmp_path):
     assert summary["federated_accuracy"] > 0.85
     assert len(summary["alone"]) == len(summary["by_client"]) == 3
     assert summary["pooled_accuracy"] is None
-    assert "Significance was not tested" in (tmp_path / "run/report.html").read_text()
+    assert "a local one was <b>not tested" in (tmp_path / "run/report.html").read_text()
 
 
 def test_deployed_clients_train_and_evaluate_without_torch(tmp_path):

@@ -24,7 +24,7 @@ def test_client_run_saves_and_evaluates_without_torch(trained, tmp_path):
     saved = tmp_path / "models/study/model.safetensors"
     assert done.returncode == 0, done.stderr
     assert saved.read_bytes() == (trained() / "model.safetensors").read_bytes()
-    assert all(fact in done.stderr for fact in (str(saved), "an AUC of 0.", "majority class"))
+    assert all(fact in done.stderr for fact in (str(saved), "an AUC of 0.", "Majority class"))
 
 
 def test_a_saved_model_does_not_replace_another_one(trained, tmp_path):

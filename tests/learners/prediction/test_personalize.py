@@ -15,8 +15,6 @@ import torch
 
 import fedbucket
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.learners.results.comparison import client_result
-from fedbucket.learners.results.gains import describe_worse_off_clients
 from fedbucket.learners.tasks.initial_weights import given_weights
 from fedbucket.local.simulator import Simulator
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
@@ -174,17 +172,3 @@ def test_run_and_command_personalise_pytorch_models_alike(tmp_path, monkeypatch)
     assert json.loads(done.stdout)["metrics"]["personalized"] == pytest.approx(row["metrics"]["personalized"])
     auc = {model: metrics["auc"] for model, metrics in row["metrics"].items()}
     assert row["personalized_gains"]["auc"]["gain"] == pytest.approx(auc["personalized"] - auc["alone"])
-
-
-def test_worse_off_sites_are_counted_before_and_after_personalisation():
-    def client(name, gain):
-        interval = {"gain": gain, "low": gain - 0.02, "high": gain + 0.02}
-        gains = {"gains": {"accuracy": {"gain": -0.1}}, "personalized_gains": {"accuracy": interval}}
-        return client_result(name, {"metrics": {"federated": {"accuracy": 0.8}}, **gains})
-
-    text = describe_worse_off_clients([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
-    # The sentence on personalised models starts with "With ".
-    before, after = " ".join(text.split()).split("With ")
-    assert "three sites do better" in before
-    # Sites a and b still lose, and only a's interval excludes 0. The mean gain is (-5 - 1 + 9) / 3 = 1 point.
-    assert all(fact in after for fact in ("two sites do", "one of them significantly", "+1.0"))

@@ -66,6 +66,8 @@ def test_page_leads_with_the_answer_and_folds_the_protocol(commit, name, unpack)
     page = render_recorded(study)
     result = study.result
     sections = ['class="answer"', 'class="journal"', 'id="flow"', 'id="methods"', 'id="downloads"', "SHA-256"]
+    if result.comparison:  # the table of models comes before its verdict
+        sections[:2] = reversed(sections[:2])
     if not result.flow:
         sections.remove('id="flow"')
     positions = [page.index(section) for section in sections]

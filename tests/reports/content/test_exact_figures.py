@@ -55,4 +55,4 @@ def test_run_without_privacy_gets_no_mark():
 def test_answer_of_a_task_is_marked(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run_successfully("new", "task", "--epsilon", 4)
-    assert "exact figures, not covered by ε" in run_successfully("run", "task/federation.toml", "--set", "rounds=2")
+    assert "Accuracy (exact, not covered by ε)" in run_successfully("run", "task/federation.toml", "--set", "rounds=2")

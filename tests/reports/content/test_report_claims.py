@@ -40,12 +40,13 @@ def first_screen(text: str) -> str:
 @pytest.mark.lengthy
 def test_insignificant_gains_are_marked() -> None:
     text = page(evenly_spread()).text
-    assert "One site does better with a local-only model (not significantly): client-10 (−0.1)." in text
-    assert "No sites gain significantly" in text
+    assert "too few to tell" in text
+    assert "significantly better" not in text
+    assert "significantly worse" not in text
 
 
 def test_the_first_screen_names_the_test_sets_size() -> None:
-    assert "On 449 test rows" in first_screen(page(evenly_spread()).text)
+    assert "On 449 common test rows" in first_screen(page(evenly_spread()).text)
 
 
 @pytest.mark.lengthy
@@ -78,7 +79,7 @@ def test_largest_losses_are_named_first() -> None:
     )
     text = page_with_changes(plain(), **scores).text
     # The intervals are ±2 points here, and the last four sites lead by 2.1 to 2.7 points.
-    assert "Ten sites do better with a local-only model (four of them significantly): client-10 (−2.7)," in text
+    assert "at 4 of 10 sites (client-10, client-09, client-08 and client-07)" in text
 
 
 def test_run_without_a_complete_round_says_so() -> None:
@@ -142,7 +143,7 @@ def test_the_terminal_has_the_tables_of_the_page() -> None:
     accuracy_lines = [line for line in lines if line.startswith("accuracy")]
     assert any(line.endswith("+82.6 (79.6 to 85.6)") for line in accuracy_lines)
     assert "client-10 449 10.0 % 92.7 % 92.6 % 94.0 % −0.1 (−3.1 to 2.9)" in lines
-    assert any("(not significantly): client-10 (−0.1)" in line for line in lines)
+    assert lines.count("On 449 common test rows 92.6 % 91.4 % 94.0 %") == 1
 
 
 def test_a_site_misses_only_rounds_that_asked_it() -> None:

@@ -45,8 +45,10 @@ EPSILON_WITH_A_VALUE = r"ε\W{0,3}\d"
 FULLY_STATED_EPSILON = (
     r"ε = [\d.]+ \(unit: one (?:example|client)(?:, [a-z-]+)?; δ = 1e-5\)"
     r"|ε = [\d.]+ and δ = 1e-5 for adding or removing one example"
+    r"|ε = [\d.]+ per example, δ = 1e-5"
     # An ε in parentheses directly after a full statement shares that statement's unit and δ.
     r"|(?<=at one site \() ?ε = [\d.]+ if secure aggregation failed"
+    r"|(?<=δ = 1e-5 \()ε = [\d.]+ if secure aggregation fails"
 )
 every_run = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
 
@@ -127,15 +129,19 @@ def test_no_epsilon_is_printed_without_its_unit_and_delta(run: Any) -> None:
 
 
 def test_the_answer_compares_the_leading_metric_with_the_baselines() -> None:
-    answer = "On 449 test rows, the federated model's AUC was 0.994, against 0.810 for local-only models and 0.997 for"
-    assert read_answer(page(plain())).startswith(answer)
+    answer = read_answer(page(plain()))
+    assert "significantly better" in answer
+    assert "AUC was 0.994, against 0.810" in answer
 
 
 def test_first_tables_have_all_metrics_and_gains() -> None:
     rows = page(plain()).rows
-    assert rows[0] == ["Measure", "Federated", "Local-only (mean)", "Pooled", "Majority class"]
-    assert rows[2] == ["accuracy", "93.1 %", "47.3 %", "95.0 %", "10.2 %"]
-    assert " ".join(rows[5]) == "accuracy +45.8 (43.8 to 47.8) −1.9 (−3.9 to 0.1) +82.9 (80.9 to 84.9)"
+    assert rows[0] == ["AUC", "Federated", "Local-only", "Pooled"]
+    assert rows[1] == ["On 449 common test rows", "0.994", "0.810", "0.997"]
+    assert ["Measure", "Federated", "Local-only (mean)", "Pooled", "Majority class"] in rows
+    values, gains = (" ".join(row) for row in rows if row[0] == "accuracy")
+    assert values == "accuracy 93.1 % 47.3 % 95.0 % 10.2 %"
+    assert gains == "accuracy +45.8 (43.8 to 47.8) −1.9 (−3.9 to 0.1) +82.9 (80.9 to 84.9)"
 
 
 def test_lower_error_is_a_gain() -> None:
@@ -147,10 +153,18 @@ def test_lower_error_is_a_gain() -> None:
     assert next(row for row in rows if row.startswith("Measure ")).endswith("Mean")
 
 
-def test_the_learning_curve_comes_before_every_table() -> None:
-    report = page(regression())
-    assert report.text.index(" by round") < report.text.index(" at each site")
-    assert report.rows[0][0] == "Site"
+def test_the_page_opens_with_the_table_its_verdict_and_the_learning_curve() -> None:
+    text = page(regression()).text
+    parts = ("On each site's own held-out rows", "significantly worse", " by round", " at each site")
+    positions = [text.index(part) for part in parts]
+    assert positions == sorted(positions)
+    assert text.count("On each site's own held-out rows") == 1
+
+
+def test_the_header_states_the_guarantee() -> None:
+    header, _, _ = page(RUNS["masked"]()).text.partition("The federated model and its baselines")
+    assert "ε = 2 per example, δ = 1e-5 (ε = 4.2 if secure aggregation fails)" in header
+    assert "Privacy:" not in page(plain()).text
 
 
 @every_run
@@ -160,7 +174,7 @@ def test_no_page_shows_backticks(run: Any) -> None:
 
 def test_accuracy_is_shown_with_the_majority_class() -> None:
     report = page(plain())
-    assert report.rows[2][-1] == "10.2 %"
+    assert next(row for row in report.rows if row[0] == "accuracy")[-1] == "10.2 %"
     # The client has a row in the table of AUCs, and a second row in the table of accuracies.
     by_client = [row for row in report.rows if row[0] == "client-03"]
     assert by_client[1][:3] == ["client-03", "449", "10.2 %"]
@@ -344,7 +358,7 @@ def test_a_round_without_a_score_leaves_a_gap_in_the_curve() -> None:
 
 def test_clients_that_lose_are_named_first() -> None:
     report = page(regression())
-    assert "local-only model (significantly): valley (−0.07). Two sites gain significantly" in report.text
+    assert "at 2 of 3 sites, and significantly worse at 1 of 3 sites (valley)" in report.text
     row_labels = [row[0] for row in report.rows]
     listed_sites = [label for label in row_labels if label in {"north", "south", "valley"}]
     assert listed_sites[:3] == ["valley", "north", "south"]
@@ -437,7 +451,7 @@ def test_held_out_scores_are_shown_without_a_test_set() -> None:
     by_client = {client: scores | {"own": True} for client, scores in summary["by_client"].items()}
     report = page_with_changes(plain(), metrics={}, gains={}, test_examples=None, by_client=by_client)
     assert ["Site", "Rows", "Majority class", "Local-only", "Federated", "Pooled"] in [row[:6] for row in report.rows]
-    assert "On their own held-out rows" in report.text
+    assert [row[0] for row in report.rows[:3]] == ["AUC", "On each site's own held-out rows", "Site"]
 
 
 @pytest.mark.parametrize(("rows", "uses_site_rows"), [(45, True), (44, False)])
@@ -452,13 +466,12 @@ def test_answer_uses_site_rows_unless_the_test_set_is_larger(rows, uses_site_row
         by_client[client] = {"rows": rows, "own": True, "metrics": metrics, "gains": gains}
     report = page_with_changes(plain(), by_client=by_client)
     answer = read_answer(report)
-    assert answer.startswith("On their own held-out rows, 3 of 10 sites did better") == uses_site_rows
+    assert answer.startswith("On their own rows") == uses_site_rows
     # The local-only mean is (3 × 70 % + 7 × 90 %) / 10 = 84 %.
-    states_site_means = "was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())
+    states_site_means = "was 80.0 %, against 84.0 %" in " ".join(answer.split())
     assert states_site_means == uses_site_rows
-    states_site_counts = "better at 3 of the sites, and significantly worse at 7" in report.text
-    assert states_site_counts == uses_site_rows
-    assert "On 449 test rows" in report.text
+    assert "at 3 of 10 sites, and significantly worse at 7 of 10 sites" in report.text
+    assert "On 449 common test rows" in report.text
 
 
 @pytest.mark.parametrize(("make_run", "is_private"), [(plain, False), (private, True)])
@@ -467,9 +480,9 @@ def test_ties_and_exact_scores_are_marked(make_run, is_private) -> None:
     scores = {"rows": 500, "own": True, "metrics": metrics, "gains": {"auc": {"gain": 0.0}}}
     summary, _ = make_run()
     report = page_with_changes(make_run(), by_client=dict.fromkeys(summary["by_client"], scores))
-    assert "both scored the same" in report.text
+    assert "was not tested" in report.text
     _, after_heading, *_ = report.text.split("AUC at each site")
-    site_table, _, _ = after_heading.partition("Measured on")
+    site_table, _, _ = after_heading.partition("A positive gain")
     assert "+0.0" not in site_table
     is_marked_exact = "The figures in this table have no noise" in report.text
     assert is_marked_exact == is_private
@@ -478,7 +491,7 @@ def test_ties_and_exact_scores_are_marked(make_run, is_private) -> None:
 def test_majority_class_remains_without_baselines() -> None:
     metrics = {"federated": {"accuracy": 0.931}, "constant": {"accuracy": 0.102}}
     report = page_with_changes(plain(), metrics=metrics, gains={"constant": {"accuracy": gain(0.829)}}, by_client={})
-    assert report.rows[0] == ["Measure", "Federated", "Majority class"]
+    assert report.rows[0] == ["Accuracy", "Federated", "Majority class"]
     assert "local-only" not in report.text
 
 
@@ -527,6 +540,6 @@ def test_a_count_of_sites_names_its_rows(own_sites, rows) -> None:
         gains = {"accuracy": {"gain": 0.8 - alone}}
         by_client[client] = {"rows": 10, "own": number < own_sites, "metrics": metrics, "gains": gains}
     report = page_with_changes(plain(), by_client=by_client)
-    assert read_answer(report).startswith("On 449 test rows")
-    assert f"On {rows}, 3 of 10 sites did better" in report.text
+    assert read_answer(report).startswith("On the common test rows")
+    assert ("On their own rows" in report.text) == bool(own_sites)
     assert f"at each site, on {rows.replace('their', 'its')}" in report.text

@@ -55,7 +55,7 @@ def test_run_writes_summary_model_and_report(finished: Path) -> None:
     assert summary["finished"] == {"reason": "rounds", "round": ROUNDS}
     assert summary["clients"] == ["hospital-a", "hospital-b", "hospital-c"]
     assert 0 < summary["federated_accuracy"] <= 1
-    assert f"On {summary['test_examples']} test rows" in (run / "report.html").read_text()
+    assert f"On {summary['test_examples']} common test rows" in (run / "report.html").read_text()
     for scores in summary["by_client"].values():
         assert scores["own"]  # measured on the client's own rows
         assert "constant" in scores["metrics"]
@@ -320,7 +320,7 @@ def test_run_resumes_after_a_task_error(tmp_path: Path) -> None:
     assert "loaded" in result.stderr
     assert len(rounds_of(tmp_path / "runs" / "clinic")) == ROUNDS
     message = " ".join(fedbucket("run", federation, cwd=tmp_path).stdout.split())
-    assert "On 400 test rows, the federated model's MSE was 0." in message
+    assert "On 400 common test rows, the federated model's MSE was 0." in message
 
 
 @pytest.mark.lengthy

@@ -79,7 +79,7 @@ def protect_examples(clinic: Path, epsilon: float = 8.0) -> None:
 def test_valid_run_reports_accuracy_without_warnings(clinic: Path, run_cli: RunCli) -> None:
     output = run_cli("run", "clinic/federation.toml", status=0)
     assert "three sites, two rounds; the rounds took" in output
-    assert "On 400 test rows, the federated model's accuracy was" in output
+    assert "On 400 common test rows, the federated model's accuracy was" in output
     # These words occur in the warnings about wrong row counts, void rounds and an untrained model.
     for word in ("declared", "averaged", "nothing"):
         assert word not in output

@@ -158,8 +158,8 @@ def test_a_rehearsal_shows_what_each_site_would_get(capsys):
     assert "fedbucket.personalize" in warning
     printed = " ".join(capsys.readouterr().err.split())
     assert "Federated Personalised" in printed
-    assert "0 of 2 sites did better with the federated model" in printed
-    assert "of 2 sites did better than alone" in printed
+    assert "the federated model is significantly worse than a local one at both sites" in printed
+    assert "a personalised model" in printed
 
 
 def test_miscalibration_is_reported_once_and_no_baselines_skips_personalising():

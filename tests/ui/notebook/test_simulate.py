@@ -60,7 +60,9 @@ def test_a_risk_is_compared_with_each_site_and_with_pooling(capsys):
     assert has_interval == {"auc": True, "loss": False, "spread": False}
     assert [account.epsilon_spent for account in run.ledger] == pytest.approx([4, 4, 4], abs=0.01)
     printed = capsys.readouterr().err
-    assert "west alone" in printed
+    local_auc = sum(scores["auc"] for scores in run.summary["metrics"]["alone"].values()) / 3
+    assert f"common test rows {expected['auc']:.3f} {local_auc:.3f}" in " ".join(printed.split())
+    assert "  spread  " in printed
     assert printed.count("δ = 1e-5") == 1
     assert '<img alt="Performance by round"' in run._repr_html_()
 
@@ -245,7 +247,9 @@ def test_a_saved_model_loads_with_its_module_alone():
 @pytest.mark.slow
 def test_a_site_without_an_auc_is_named(capsys):
     simulate(test={"north": TEST, "south": TEST, "west": (TEST[0][:5], torch.zeros(5, 1))}, baselines=True, quiet=False)
-    assert "undefined on the test rows of west" in capsys.readouterr().err
+    printed = " ".join(capsys.readouterr().err.split())
+    assert "On 2 of 3 sites' own held-out rows" in printed
+    assert "(west), the difference was not tested" in printed
 
 
 @pytest.mark.lengthy

@@ -160,7 +160,7 @@ def test_client_logs_progress_and_cost_then_exits(tmp_path: Path):
         rf"orchard: round 1/2: update uploaded; {cost}",
         rf"orchard: round 2/2: update uploaded; {cost}",
         r"orchard: finished after 2 rounds",
-        r"orchard, model 2:\n\n  on 5 held-out rows  accuracy +federated gains\n  federated ",
+        r"orchard, model 2:\n\nAccuracy +Federated +Local-only +Majority class\nOn your 5 held-out rows ",
     ):
         assert re.search(expected, log), log
 
