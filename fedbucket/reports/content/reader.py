@@ -77,8 +77,10 @@ def read_result(
 
     answer = _choose_answer(run, findings, comparison)
     model_comparison = None
+    comparison_exhibits = comparison.exhibits
     if answer and comparison.comparison:
         model_comparison = replace(comparison.comparison, findings=tuple(_list_own_findings(run, findings)))
+        comparison_exhibits = (model_comparison.table, *comparison.exhibits)
 
     result = replace(
         findings,
@@ -86,7 +88,7 @@ def read_result(
         comparison=model_comparison,
         context=tuple(context),
         notices=without_repeats(notices),
-        exhibits=(*findings.exhibits, *comparison.exhibits),
+        exhibits=(*findings.exhibits, *comparison_exhibits),
         details=(*findings.details, *comparison.details),
         methods=(
             *methods.describe_population(run, settings, summary),

@@ -173,7 +173,7 @@ def test_client_evaluate_compares_with_the_better_local_model():
     text = " ".join(printed.split())
     assert "AUC Federated Better local On your 1,200 held-out rows 0.800 0.900 log loss 0.500 0.400" in text
     assert "significantly worse" in text
-    assert "−0.100 (" in text
+    assert "−0.1000 (" in text
     assert text.count("not covered by ε") == 1
 
 

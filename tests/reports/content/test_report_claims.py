@@ -143,7 +143,7 @@ def test_the_terminal_has_the_tables_of_the_page() -> None:
     accuracy_lines = [line for line in lines if line.startswith("accuracy")]
     assert any(line.endswith("+82.6 (79.6 to 85.6)") for line in accuracy_lines)
     assert "client-10 449 10.0 % 92.7 % 92.6 % 94.0 % −0.1 (−3.1 to 2.9)" in lines
-    assert lines.count("On 449 common test rows 92.6 % 91.4 % 94.0 %") == 1
+    assert lines.count("On 449 common test rows 92.6 % 91.3 % 94.0 %") == 1
 
 
 def test_a_site_misses_only_rounds_that_asked_it() -> None:

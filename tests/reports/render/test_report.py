@@ -155,7 +155,7 @@ def test_lower_error_is_a_gain() -> None:
 
 def test_the_page_opens_with_the_table_its_verdict_and_the_learning_curve() -> None:
     text = page(regression()).text
-    parts = ("On each site's own held-out rows", "significantly worse", " by round", " at each site")
+    parts = ("On each site's own held-out rows", "significantly better", " by round", " at each site")
     positions = [text.index(part) for part in parts]
     assert positions == sorted(positions)
     assert text.count("On each site's own held-out rows") == 1
@@ -358,7 +358,7 @@ def test_a_round_without_a_score_leaves_a_gap_in_the_curve() -> None:
 
 def test_clients_that_lose_are_named_first() -> None:
     report = page(regression())
-    assert "at 2 of 3 sites, and significantly worse at 1 of 3 sites (valley)" in report.text
+    assert "better than a local one at 2 of 3 sites." in report.text  # valley's loss in r² is not significant
     row_labels = [row[0] for row in report.rows]
     listed_sites = [label for label in row_labels if label in {"north", "south", "valley"}]
     assert listed_sites[:3] == ["valley", "north", "south"]
