@@ -48,7 +48,9 @@ def compare_models(run: RunFacts, *, is_rehearsal: bool, with_other_metrics: boo
     models = {model for scored in row_sets for model in scored.values}
     has_local_models = bool(models.intersection(LOCAL_MODELS) or gains_of(run.by_client, name))
     constant = None if has_local_models else run.constant
-    table = tabulate_models(name, row_sets, constant=constant, is_outside_epsilon=run.private)
+    # The indented lines of other metrics come last, so that every line of the table's own metric is near its heading.
+    lines = sorted(row_sets, key=lambda scored: bool(scored.other_metrics))
+    table = tabulate_models(name, lines, constant=constant, is_outside_epsilon=run.private)
     table = replace(table, notes=tuple(_list_notes(run, models)))
     if not has_local_models:
         return ModelComparison(table, verdict=(_state_score(name, row_sets[0]),))
@@ -148,7 +150,8 @@ def _judge_models(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
     personalized: dict[str, Gain | None] = dict.fromkeys(gains)
     personalized |= {client.client: client.personalized_gains.get(name) for client in own_sites}
     # A second "too few to tell" adds nothing, except in `simulate`, where no report says that these models lack DP.
-    is_informative = is_rehearsal or any(map(is_significant, [*gains.values(), *personalized.values()]))
+    has_difference = any(map(is_significant, [*gains.values(), *personalized.values()]))
+    is_informative = has_difference or (is_rehearsal and run.private)
     if not any(personalized.values()) or not is_informative:
         return [on_own_rows]
     model = "a personalised model (no differential privacy)" if run.private else "a personalised model"

@@ -22,6 +22,7 @@ from fedbucket.reports.render.page import render
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.learners.table_studies import cli, write_study
+from tests.support.reports.report_runs import Page
 from tests.support.ui.chromium import PHONE, browser, open_all, show  # noqa: F401 - fixtures
 
 
@@ -108,7 +109,7 @@ def test_a_bucket_shows_the_same_model_as_its_run(trained, tmp_path):
     auc = auc_with_interval.split()[0]
     for page in (tmp_path / "page.html", trained() / "report.html"):
         assert charts(page.read_text())[:6] == expected  # two charts of performance, and the four inputs' effects
-        assert f"an AUC of {auc}<" in page.read_text()
+        assert f"an AUC of {auc} (" in Page(page.read_text()).text
     assert json.loads(cli("status", bucket, "--json").stdout)["evaluation"] == summary["evaluation"]
     for printed in (reported.stderr, cli("status", bucket).stdout, results_in_words(RunFolder(trained()), summary)):
         assert f"an AUC of {auc} (" in printed

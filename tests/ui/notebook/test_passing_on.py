@@ -44,9 +44,10 @@ def test_private_pickle_holds_no_exact_figure(rows):
     assert stored & exact == set()
     assert stored & {"exact_rows", "exact_curves"} == set()
     # The second text is from the note that gives the exact number of rows without a site.
-    for words in ("exact figures", f"site: {ROWS_WITHOUT_SITE}"):
+    for words in ("exact, not covered", f"site: {ROWS_WITHOUT_SITE}"):
         assert words in repr(fitted.result_)
         assert words.encode() not in pickle.dumps(fitted)
+    assert b"exact figures" not in pickle.dumps(fitted)  # the mark of the verdict in the result's context
     assert [notice.code for notice in loaded.result_.notices] == [notice.code for notice in fitted.result_.notices]
     assert loaded.result_.estimates == fitted.result_.estimates
     assert loaded.result_.answer == fitted.result_.answer

@@ -9,6 +9,7 @@ from torch import nn
 
 import fedbucket
 from fedbucket.protocol.errors import TaskError
+from fedbucket.wording import metric
 
 pytestmark = pytest.mark.lengthy
 
@@ -158,8 +159,10 @@ def test_a_rehearsal_shows_what_each_site_would_get(capsys):
     assert "fedbucket.personalize" in warning
     printed = " ".join(capsys.readouterr().err.split())
     assert "Federated Personalised" in printed
-    assert "the federated model is significantly worse than a local one at both sites" in printed
-    assert "a personalised model" in printed
+    means = run.result.tables["means"].frame().set_index(["metric", "model"]).value["r2"]
+    figures = " ".join(metric("r2", means[model]) for model in ("federated", "personalized", "alone"))
+    assert f"own held-out rows {figures}" in printed
+    assert "not tested" in printed  # a rehearsal's r² has no interval
 
 
 def test_miscalibration_is_reported_once_and_no_baselines_skips_personalising():
