@@ -60,9 +60,9 @@ def test_effects_that_offset_the_inputs_cause_no_warning():
 
 def test_a_losing_site_learns_what_personalising_achieves():
     result = run(simulate(slopes=(1.5, 1.5, -1.5)), baselines=True)
-    before, after = re.search(r"own held-out rows +(\S+) +(\S+)", repr(result)).groups()
+    before, after = re.search(r"at port +(\S+) +(\S+)", repr(result)).groups()  # federated and personalised
+    assert float(before) < 0.6
     assert float(after) > 0.72
-    assert float(after) > float(before) + 0.05
     assert re.search(r"significantly worse[^.]*port", " ".join(repr(result).split()))
 
 

@@ -21,11 +21,13 @@ class ScoredRows(NamedTuple):
         rows: a phrase for the rows, such as "400 common test rows".
         values: the table's metric, by model.
         other_metrics: further metrics on the same rows, each of which gets an indented line.
+        parts: the table's metric on parts of these rows, such as one site's. Each gets an indented line.
     """
 
     rows: str
     values: Mapping[str, float]
     other_metrics: Sequence[MetricComparison] = ()
+    parts: Sequence["ScoredRows"] = ()
 
 
 def tabulate_models(
@@ -45,6 +47,8 @@ def tabulate_models(
     rows = []
     for scored in row_sets:
         rows.append(Row(f"On {scored.rows}", _format_cells(name, scored.values, models)))
+        for part in scored.parts:
+            rows.append(Row(part.rows, _format_cells(name, part.values, models), is_indented=True))
         for other in scored.other_metrics:
             cells = _format_cells(other.metric, other.values, models)
             rows.append(Row(shorten_name(label(other.metric), _LONGEST_METRIC_NAME), cells, is_indented=True))

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
 from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS, ClientResult
-from fedbucket.learners.results.gains import PERSONALIZED_NOTE, gain_over_local, gains_of
+from fedbucket.learners.results.gains import PERSONALIZED_NOTE, gain_over_local, gains_of, worst_first
 from fedbucket.learners.results.model_table import ScoredRows, tabulate_models
 from fedbucket.learners.results.scores import Gain, find_label
 from fedbucket.learners.results.study import Answer, ModelComparison
@@ -19,8 +19,9 @@ from fedbucket.reports.content.site_comparison import (
     average_sites,
     list_site_metrics,
 )
-from fedbucket.wording import label, metric
+from fedbucket.wording import label, metric, shorten_name
 
+_MAX_LISTED_SITES = 5
 _ON_TEST_SET = "On the common test rows"
 _BOOSTING_NOTE = (
     "The better local model is a site's additive model or its boosted trees, whichever wins a cross-validation."
@@ -105,7 +106,25 @@ def _score_own_rows(run: RunFacts, name: str) -> ScoredRows:
     rows = "each site's own held-out rows"
     if len(sites) < total:
         rows = f"{len(sites)} of {total} sites' own held-out rows"
-    return ScoredRows(rows, average_sites(replace(run, by_client=sites), name))
+    parts = [] if name in run.results else _score_single_sites(sites, name)
+    return ScoredRows(rows, average_sites(replace(run, by_client=sites), name), parts=parts)
+
+
+def _score_single_sites(sites: Sequence[ClientResult], name: str) -> list[ScoredRows]:
+    """Return a line for each site, smallest gain first; of many sites, only those with the extreme gains."""
+    gains = gains_of(sites, name)
+    if len(gains) < 2:
+        return []
+    ranked = worst_first(sites, name)
+    lines = [ScoredRows(f"at {shorten_name(site.client)}", site.results[name].values) for site in ranked]
+    if len(lines) <= _MAX_LISTED_SITES:
+        return lines
+    smallest = lines[0]
+    largest = lines[len(gains) - 1]  # sites without a gain are ranked after it
+    return [
+        smallest._replace(rows=f"{smallest.rows} (smallest gain)"),
+        largest._replace(rows=f"{largest.rows} (largest gain)"),
+    ]
 
 
 def _state_score(name: str, scored: ScoredRows) -> Answer:

@@ -94,6 +94,18 @@ def test_sites_scored_on_the_test_set_stay_out_of_the_own_rows():
     assert "(s2), the difference was not tested" in on_own_rows
 
 
+@pytest.mark.parametrize(
+    ("others", "labels"),
+    [(1, ["at s1", "at s2", "at s0"]), (18, ["at s1 (smallest gain)", "at s0 (largest gain)"])],
+)
+def test_without_a_test_set_single_sites_get_a_line(others, labels):
+    sites = [site(BETTER), site(WORSE, alone=0.9), *[site(SLIGHTLY_BETTER, alone=0.79)] * others]
+    _, *rows = compare(*sites, **NO_TEST_SET).table.rows
+    assert [row.label for row in rows] == labels
+    assert rows[0].cells == ("0.800", "0.900")
+    assert rows[-1].cells == ("0.800", "0.700")
+
+
 def test_a_table_study_is_compared_with_its_stronger_baselines():
     entry = site(BETTER, best_alone=0.9, pooled=0.81, pooled_boosting=0.92)
     entry |= {"gains_over_best_alone": {"auc": WORSE}, "best_alone_model": "boosting"}

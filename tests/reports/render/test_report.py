@@ -451,7 +451,7 @@ def test_held_out_scores_are_shown_without_a_test_set() -> None:
     by_client = {client: scores | {"own": True} for client, scores in summary["by_client"].items()}
     report = page_with_changes(plain(), metrics={}, gains={}, test_examples=None, by_client=by_client)
     assert ["Site", "Rows", "Majority class", "Local-only", "Federated", "Pooled"] in [row[:6] for row in report.rows]
-    assert [row[0] for row in report.rows[:3]] == ["AUC", "On each site's own held-out rows", "Site"]
+    assert [row[0] for row in report.rows[:2]] == ["AUC", "On each site's own held-out rows"]
 
 
 @pytest.mark.parametrize(("rows", "uses_site_rows"), [(45, True), (44, False)])
