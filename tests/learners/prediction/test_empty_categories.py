@@ -9,6 +9,8 @@ from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.local.run import run_federation
 from tests.support.data.site_tables import draft_study
 
+WITH_EMPTY_LEVEL = RegressionRequest(private=False, references=["grade="])
+
 
 def make_loans(empty_share):
     generator = np.random.default_rng(0)
@@ -18,7 +20,7 @@ def make_loans(empty_share):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
-    ("analysis", "trained", "lost"), [(None, 0.02, 0.2), (None, 0.7, 1), (RegressionRequest(private=False), 0.05, 0.5)]
+    ("analysis", "trained", "lost"), [(None, 0.02, 0.2), (None, 0.7, 1), (WITH_EMPTY_LEVEL, 0.05, 0.5)]
 )
 def test_lost_grades_are_named(tmp_path, analysis, trained, lost):
     draft_study(tmp_path, [make_loans(trained)], analysis, target="bad").trial.write()

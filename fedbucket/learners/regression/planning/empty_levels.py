@@ -1,0 +1,39 @@
+"""Leave the rows with an empty category out of a new regression, as R and statsmodels do.
+
+A prediction model lists the *empty level*, "", for such cells. In a regression that level mixes the real ones, so the
+other estimates would not be adjusted for the category in those rows.
+"""
+
+import numpy as np
+
+from fedbucket.learners.regression.design import Design
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.rows.columns import Columns
+
+
+def has_missing_level(column: Category) -> bool:
+    """Return whether a column's empty level stands for missing values. Beside one level, it means "not ticked"."""
+    return "" in column.levels and len(column.levels) > 2
+
+
+def drop_missing_levels(table: Table) -> Table:
+    """Return the table without the levels for missing values, unless a reference level or a criterion names one."""
+    columns = dict(table.columns)
+    for name, column in table.columns.items():
+        if name == table.target or not isinstance(column, Category) or not has_missing_level(column):
+            continue
+        criterion = table.include.get(name)
+        is_included_by_name = criterion is not None and "" in (criterion.one_of or ())
+        if column.reference == "" or is_included_by_name:
+            continue
+        named_levels = tuple(level for level in column.levels if level)
+        columns[name] = column.model_copy(update={"levels": named_levels})
+    return table.model_copy(update={"columns": columns})
+
+
+def has_unused_level(table: Table, rows: Columns) -> bool:
+    """Return whether all rows of an input's level are left out, as when a question is skipped for that level."""
+    design = Design(table)
+    complete = design.complete_rows(rows)
+    categories = [name for name, column in design.inputs.items() if isinstance(column, Category)]
+    return any(not np.isin(table.included_levels(name), complete.values[name]).all() for name in categories)

@@ -1,0 +1,32 @@
+"""Run a study from `site_tables.draft_study` in memory."""
+
+import numpy as np
+
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.regression.estimates import estimate
+from fedbucket.learners.sums.learner import Total
+from fedbucket.tables.rows.columns import Split, read_split
+
+
+def run_draft(settings, folder, seed=0):
+    """Return the final state of a study on the files SITE.csv in `folder`, with seeded noise."""
+    kind = kind_of(settings)
+    learner = kind.learner
+    generator = np.random.default_rng(seed)
+    splits = []
+    for site in settings.roster:
+        training, held_out = read_split(folder / f"{site}.csv", kind.table)
+        splits.append(Split(kind.mark_rows(training, site), held_out))
+    state = learner.initial_state()
+    for round_, planned in enumerate(learner.plan):
+        noise_sd = learner.study.noise_at(planned.share)
+        total = sum(learner.row_sum(round_, state, split) for split in splits)
+        state = learner.advance(round_, state, Total(total + generator.normal(0, noise_sd, planned.size), noise_sd))
+    return state
+
+
+def fit_draft(settings, folder, seed=0):
+    """Return the estimates of a regression, and its coefficients by term."""
+    kind = kind_of(settings)
+    estimates = estimate(kind.read_predictor(kind.table, run_draft(settings, folder, seed)))
+    return estimates, {coefficient.term: coefficient for coefficient in estimates.coefficients}
