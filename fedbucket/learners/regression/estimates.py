@@ -38,6 +38,7 @@ _REASONS_BY_CODE = {
     Withheld.DEPENDS_ON_WITHHELD: "it depends on a term whose interval is withheld",
 }
 _REFRESH_HINT = "If a table changed in the last rounds, that can be the cause: repeat the study."
+_MORE_ROUNDS = "pass a larger --rounds, or `--set rounds=N` to `start`"
 _LARGEST_LOG = 700  # its exponential is still a finite float
 
 
@@ -120,11 +121,12 @@ def describe_problem(model: RegressionModel) -> str | None:
         ),
         FitStatus.SEPARATED: (
             f"Separation: the coefficients of {culprits} grow without limit, as they predict some outcomes perfectly. "
-            f"Merge rare levels, remove the term, or set a ridge penalty. {_REFRESH_HINT}"
+            "Merge rare levels, remove the term, or set a ridge penalty. If the outcomes do overlap, and the input is "
+            f"only very strong, {_MORE_ROUNDS}. {_REFRESH_HINT}"
         ),
         FitStatus.TOO_FEW_ROWS: "There are too few complete rows, or no events among them, for this number of terms.",
         FitStatus.NOT_CONVERGED: (
-            f"The fit has not converged after {model.fitted_rounds} fitting {noun}: it needs more. {_REFRESH_HINT}"
+            f"The fit has not converged after {model.fitted_rounds} fitting {noun}: {_MORE_ROUNDS}. {_REFRESH_HINT}"
         ),
     }
     return problems[model.status]

@@ -122,7 +122,7 @@ def test_an_exact_regression_needs_every_member(draft):
     draft_without_quorum = draft | {"round": {"deadline": "1h"}}
     settings = propose(draft_without_quorum, RegressionRequest(), EXACT)
     assert settings.round.quorum == len(SITES)
-    assert Counter(planned.kind for planned in kind_of(settings).plan) == {"moments": 2, "fit": 10}
+    assert Counter(planned.kind for planned in kind_of(settings).plan) == {"moments": 2, "fit": 15}
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ Interactions = tuple[tuple[Text, Text], ...]
 
 MIN_PRIVATE_ROUNDS = 6  # the first half of the rounds approach the solution; the later rounds' estimates are averaged
 PRIVATE_ROUNDS = 25  # the coverage of the confidence intervals was measured with this many rounds (versions 2 and 3)
+EXACT_ROUNDS = 15  # most exact fits converge in half as many, but one very strong input needs these
 NEWEST_PRIVATE_VERSION = 3  # the newest `Regression.version` that changes a private fit
 WITHHOLDING_VERSION = 4  # from this version on, an exact fit gives no estimate for collinear terms, instead of failing
 MAX_STEPS = 50  # the largest number of time points in a survival model's grid
