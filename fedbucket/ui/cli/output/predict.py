@@ -16,7 +16,7 @@ from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.scoring import write_predictions
 from fedbucket.learners.prediction.site_format import complete_declaration, find_client_file, list_unapplied
 from fedbucket.learners.prediction.table_model import TableModel
-from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.promise import omit_repeated_unit
 from fedbucket.protocol.settings import read_client
@@ -71,7 +71,8 @@ def command(
     MODEL is a run, a model file or its folder, or a client.toml. TABLE is a file, folder or URL and needs no target
     column. The output is CSV with one row per input row, in order: `prediction`, and `probability_<class>` for each
     class. Unknown categories and values outside the model's range are counted on standard error. A table of 20 rows or
-    more is refused if most of a column is outside that range, which usually means another unit.
+    more is refused if most of a column is outside that range, which usually means another unit. The `data` of
+    --client only gets a warning.
 
     A survival model gives `hazard_ratio`, or `risk` with --horizon. A Cox model takes the baseline hazard from the data
     of --client, and a model with site effects takes that site's. A model of images also takes a folder of images as
@@ -96,8 +97,11 @@ def command(
                 table_model = table_model.at_horizon(horizon, baseline_rows)
             # A [file] section is applied only if --client names it. Warn of one that is ignored.
             read_for_study = partial(read_client_for, federation=study)
-            for warning in list_unapplied(model, client, table_model.table, read_for_study):
+            unapplied = list_unapplied(model, client, table_model.table, read_for_study)
+            for warning in unapplied:
                 echo_notice(Notice("unapplied-format", warning))
+            # A learned range has noise, and can miss a small site's values, although the model was trained on them.
+            is_read_as_in_training = not unapplied and _is_own_data(table, client_file, study)
 
             rows = _open_source(table, client, study, scratch)
             # Detect the parts of the format that no [file] section declares.
@@ -111,13 +115,27 @@ def command(
                 with temporary_file.open("w", encoding="utf-8", newline="") as file:
                     check = write_predictions(table_model, rows, keep, file)
                 # The inputs are checked while they are scored. If this raises, `replacing` discards the predictions.
-                if not allow_out_of_range:
+                if not allow_out_of_range and not is_read_as_in_training:
                     check.require_matching_values(str(table), _ALLOW_OUT_OF_RANGE, _suggest_remedy(table_model))
         except FedbucketError as error:
             raise FedbucketError(escape_invisible(str(error))) from error
         if out is None:
             _print_file(scratch / "predictions")
         _report(table_model, check, out)
+
+
+def _is_own_data(table: Path | str, client_file: Path | None, study: str | None) -> bool:
+    """Return whether a table is the client's `data` for the study, or a file in that folder."""
+    if client_file is None:
+        return False
+    try:
+        data = read_client_for(client_file, study).data
+    except ConsentRefused:  # the study's table is no longer offered
+        return False
+    if isinstance(table, str):  # a bucket's URL
+        return table.rstrip("/") == data.rstrip("/")
+    own_path = client_file.resolve().parent / data
+    return bool(data) and table.resolve().is_relative_to(own_path.resolve())
 
 
 def _suggest_remedy(model: TableModel) -> str:
