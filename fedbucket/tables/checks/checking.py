@@ -211,7 +211,11 @@ class _CellCounts:
         self._label_readings: dict[str, dict[str, LabelReading]] = {name: {} for name in table.columns}
         self._labelled = {name: Counter[str]() for name in table.columns}
         self._raw_durations: set[str] = set()
-        self._profiles = {name: NumberProfile() for name in table.columns if name not in self._levels}
+        self._profiles = {
+            name: NumberProfile(is_date=column.kind == "date")
+            for name, column in table.columns.items()
+            if name not in self._levels
+        }
 
     def add(self, block: Block) -> None:
         self._raw_durations.update(_find_raw_durations(self._path, self._table, block))

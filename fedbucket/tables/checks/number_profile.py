@@ -11,14 +11,15 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from fedbucket.tables.blocks.tally import find_quantiles
+from fedbucket.tables.detect.missing_codes import USUAL_CODES
 from fedbucket.tables.rows.encoding import Floats
 
 MAX_SCALE_POINTS = 10  # with so few distinct values, a column is a scale or a list of codes
 _KEPT_EXTREMES = 16  # distinct values at each end
 _BINS_PER_DECADE = 200  # gives a size to within 1 %
 _MIN_PLACEHOLDER_ROWS = 5
-# Distances from the other values, as multiples of their range. A rare value or a group must lie farther out than one
-# frequent value, because a long tail of round numbers has small gaps too.
+# Distances from the other values, as multiples of their range. The small one suffices only for one frequent date, 0
+# or usual code such as 99, because a top bracket or a long tail of round numbers has small gaps too.
 _PLACEHOLDER_GAP = 0.5
 _WIDE_GAP = 3.0
 _MAX_GROUP_SIZE = 3  # such as 1899-12-30 and 1900-01-01
@@ -38,6 +39,7 @@ class NumberProfile:
         magnitudes: the number of rows other than 0 in each bin of a logarithmic scale.
         is_count: whether all values are whole numbers from 0 on.
         values_by_person: for the first persons with values other than 0, enough of these to tell if one is real.
+        is_date: whether the values are ordinal days.
     """
 
     rows: int = 0
@@ -45,6 +47,7 @@ class NumberProfile:
     magnitudes: Counter[int] = field(default_factory=Counter)
     is_count: bool = True
     values_by_person: dict[int, set[float]] = field(default_factory=dict)
+    is_date: bool = False
 
     def add(self, numbers: Floats) -> None:
         """Count more values. NaN is a missing value."""
@@ -98,10 +101,15 @@ class NumberProfile:
             for outermost_first in (ascending[::-1], ascending):
                 group = outermost_first[:size]
                 others = outermost_first[size:]
-                widths = _PLACEHOLDER_GAP if size == 1 and self._may_be_placeholder(group[0]) else _WIDE_GAP
+                widths = _PLACEHOLDER_GAP if size == 1 and self._is_suspect(group[0]) else _WIDE_GAP
                 if abs(group[-1] - others[0]) >= widths * abs(others[0] - others[-1]):
                     return group
         return ()
+
+    def _is_suspect(self, value: float) -> bool:
+        """Return whether a value is frequent, and of a kind that often stands for a missing one."""
+        is_usual = self.is_date or value == 0 or value in USUAL_CODES
+        return is_usual and self._may_be_placeholder(value)
 
     def _may_be_placeholder(self, value: float) -> bool:
         rows = self.extremes[value]

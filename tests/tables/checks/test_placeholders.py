@@ -17,8 +17,13 @@ ORDINARY = dict.fromkeys(range(100, 201), 3)
 @pytest.mark.parametrize(
     ("rows_by_value", "placeholders"),
     [
-        (ORDINARY | {250: 5}, [250]),
-        (ORDINARY | {249: 5}, []),
+        (ORDINARY | {500: 5}, [500]),
+        (ORDINARY | {499: 500}, []),  # a top bracket
+        (ORDINARY | {20: 50}, []),
+        (ORDINARY | {-1: 5}, [-1]),
+        (dict.fromkeys(range(18, 73), 9) | {99: 5}, [99]),
+        (dict.fromkeys(range(18, 74), 9) | {99: 5}, []),
+        (dict.fromkeys(range(0, 600, 5), 9) | {999: 5}, [999]),
         (ORDINARY | {365243: 4}, []),
         (ORDINARY | {0: 20}, [0]),
         (ORDINARY | {0: 300}, []),  # a count that is often 0
@@ -56,6 +61,27 @@ def test_five_rows_of_a_sampled_column_are_found(tmp_path, name, code):
     (doubt,) = list_doubts(factor=0.7)
     assert remedy in doubt
     assert list_doubts(missing=(code,)) == []
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("rows", [600, 4000], ids=["all rows surveyed", "sampled"])
+def test_usual_codes_warn_in_typical_columns_and_real_extremes_do_not(tmp_path, rows):
+    generator = np.random.default_rng(0)
+    coded = {
+        "born": ((np.datetime64("1940-01-01") + generator.integers(0, 22_000, rows)).astype(str), "1900-01-01"),
+        "age": (generator.uniform(18, 65, rows).round(2), "99"),
+        "glucose": (generator.uniform(60, 450, rows).round(1), "999"),
+        "height": (generator.uniform(140, 205, rows).round(2), "-1"),
+    }
+    columns = {name: [*[code] * 6, *values[6:]] for name, (values, code) in coded.items()}
+    brackets = [500, 1500, 2500, 3500, 4500, 5500, 6500, 8500, 12_500, 17_500, 30_000]
+    columns |= {"income": generator.choice(brackets, rows), "y": generator.integers(0, 2, rows)}
+    study = draft_study(tmp_path, [columns], target="y")
+    at_site = " ".join(assess(Source.of(tmp_path / "site0.csv", None), study.settings.table).doubts)
+    for warnings in (join_notices(study.notices), at_site):
+        for _, code in coded.values():
+            assert f'missing = ["{code}"]' in warnings
+        assert "30000" not in warnings
 
 
 @pytest.mark.parametrize(
