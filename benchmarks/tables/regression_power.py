@@ -68,7 +68,7 @@ def measure_power(table: Table, sites: list[Columns], noise_sd: float, studies: 
 
 
 def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float:
-    """Return the ratio of the private to the noiseless interval width, as `fedbucket new` forecasts it."""
+    """Return the ratio of the private to the noiseless interval width, as the formula forecasts it."""
     rows = join_columns(sites)
     # `noise_sd` is for the whole privacy budget. The fit gets a share s of it, and so has 1/s times the variance.
     fit_noise_sd = noise_sd / math.sqrt(fit_share(table))

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Self
 
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.proposals.options import FindModel, Option
+from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
@@ -195,9 +196,9 @@ class ModelRequest:
             return None
         return median_low(class_rows) / sum(class_rows)
 
-    def rehearse(self, settings: FederationSettings, sources: Mapping[str, Source]) -> list[Notice]:
-        """Return warnings from trying the study on each client's file, in memory. They change no setting."""
-        return []
+    def rehearse(self, settings: FederationSettings, sources: Mapping[str, Source]) -> Forecast:
+        """Try the study on each client's file, in memory. The forecast has no noise, so it must never be stored."""
+        return Forecast()
 
     def describe(self, settings: FederationSettings) -> Iterator[str]:
         """Yield a phrase that names the proposed study, and then any further lines for `new` to print.

@@ -122,12 +122,10 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     fit = PlannedFit(ClippedSums(Design(table)), study.rows, study.noise_at(fit_share(table)), rate)
     rate_clause = "" if fit.sums.may_have_tail else _describe_rate(event_rate)
     if fit.expects_intervals:
-        if fit.sums.may_have_tail:
-            caveat = ", and wider with loose bounds or a long tail"
-        else:
-            caveat = rate_clause
-        precision = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{caveat}."
-        return Forecast(precision, tuple(notices))
+        width = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{rate_clause}."
+        causes = "loose bounds, long tails" if fit.sums.may_have_tail else "long tails"
+        caveat = f"They can be many times wider with {causes}, rare levels, or strong or correlated inputs."
+        return Forecast(f"{width} {caveat}", tuple(notices))
 
     unit = "person" if settings.protects_persons else "row"
     remedies = "; ".join(_list_remedies(settings, fit, unit))
