@@ -1,7 +1,7 @@
 """The additive model's quality on held-out rows, read from the sums of its evaluation rounds."""
 
 from fedbucket.learners.additive.amounts.amount_evaluation import warn_of_total
-from fedbucket.learners.additive.learned_inputs import warn_of_hidden_ranges
+from fedbucket.learners.additive.learned_inputs import measure_missing_numbers, warn_of_hidden_ranges
 from fedbucket.learners.additive.methods import read_figures
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.multiclass_newton import find_loss_increase
@@ -13,6 +13,7 @@ from fedbucket.learners.evaluation.figures import TOO_FEW, CalibrationBin, Evalu
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT, describe_rescaling
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
 from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.missing_numbers import warn_of_missing_numbers
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.notices import Notice, list_warning_texts
 from fedbucket.protocol.settings import Table
@@ -44,7 +45,10 @@ def list_notices(table: Table, state: State) -> list[Notice]:
     """Return the notices that a user must see before relying on a fitted model."""
     evaluation = read_evaluation(table, state)
     notices = [*warn_of_distortion(table, state), *_warn_of_convergence(table, state)]
-    notices += warn_of_hidden_ranges(AdditiveModel.from_state(table, state), is_private(state))
+    model = AdditiveModel.from_state(table, state)
+    notices += warn_of_hidden_ranges(model, is_private(state))
+    if is_private(state):
+        notices += warn_of_missing_numbers(measure_missing_numbers(model))
     if table.has_log_link:
         notices += warn_of_total(table, state, evaluation)
     if table.classes:

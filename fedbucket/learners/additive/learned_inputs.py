@@ -33,6 +33,12 @@ def warn_of_hidden_ranges(model: AdditiveModel, is_private: bool) -> list[Notice
     return [Notice("doubtful-column", sentence, detail, "Give such a column a range in the study's settings.")]
 
 
+def measure_missing_numbers(model: AdditiveModel) -> dict[str, float]:
+    """Return each numeric input's share of missing values, by its quoted name. The counts are already denoised."""
+    numbers = [term for term in model.terms if term.column.kind == "numeric"]
+    return {repr(term.name): float(term.shares(model.mass)[-1]) for term in numbers}
+
+
 def estimate_usual_shares(model: AdditiveModel, closed: Collection[str], noise_rows: float) -> UsualShares:
     """Return the largest shares of unusable cells that agree with the training rows.
 
