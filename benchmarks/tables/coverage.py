@@ -12,9 +12,9 @@ A folder holds one `site-*.csv` per client, with the target in the last column u
 The learners run in memory, and each client adds its own noise. Each study is repeated with a narrow inclusion
 criterion that keeps only about a seventh of the rows. The row counts in the settings still include the excluded rows.
 
-The exact figure is computed without noise on the same rows. For a mean, the values are first clipped to the range that
-the baseline table reports. The error is averaged over the figures that are not withheld ("given" in the output). It is
-relative to the column's standard deviation for means and quantiles, and to the number of rows for counts.
+The exact figure is computed without noise on the same rows. No value is clipped, not even for a mean. The error is
+averaged over the figures that are not withheld ("given" in the output). It is relative to the column's standard
+deviation for means and quantiles, and to the number of rows for counts.
 """
 
 import json
@@ -149,9 +149,9 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
         if statistic in _QUARTILES:
             yield score_estimate("quantile", read(), np.quantile(values, _QUARTILES[statistic]), unit)
             return
+        yield score_estimate("mean", read(), values.mean(), unit)
         low = cell.get("clipped_low", -np.inf)
         high = cell.get("clipped_high", np.inf)
-        yield score_estimate("mean", read(), values.clip(low, high).mean(), unit)
         is_outside = (values < low) | (values >= high)
         yield score_estimate("share outside", read("outside"), np.mean(is_outside))
 

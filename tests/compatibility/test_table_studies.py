@@ -119,6 +119,32 @@ def without_adjusted_counts(earlier, current):
     return earlier
 
 
+def without_extended_intervals(earlier, current):
+    """Return `earlier` without the intervals of its private means, after asserting that the current ones contain them.
+
+    The current version extends such an interval towards a long tail.
+    """
+    if not earlier.get("baseline") or not earlier["error"]:
+        return earlier
+    earlier = deepcopy(earlier)
+    for field in ("baseline", "baseline_by_site"):
+        if not earlier.get(field):
+            continue
+        for line, current_line in zip(earlier[field]["lines"], current[field]["lines"], strict=True):
+            if line["statistic"] != "mean" or "cells" not in line:
+                continue
+            for cell, extended in zip(line["cells"], current_line["cells"], strict=True):
+                if "low" in cell:
+                    assert_at_most(extended["low"], cell.pop("low"))
+                    assert_at_most(cell.pop("high"), extended["high"])
+                    assert_at_most(cell.pop("noise"), extended["noise"])
+    return earlier
+
+
+def assert_at_most(smaller, larger):
+    assert smaller <= larger or smaller == pytest.approx(larger, rel=1e-6)
+
+
 def assert_same_state(current, earlier):
     assert current["status"]["finished"] == earlier["status"]["finished"]
     if "ledger" in earlier:
@@ -143,6 +169,7 @@ def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpa
     results = read_results(name)
     expected = without_corrected_intervals(expected)
     expected = without_adjusted_counts(expected, results)
+    expected = without_extended_intervals(expected, results)
     assert_contains(results, expected)
     assert before.items() <= stored_objects().items()  # no object was changed or removed
 

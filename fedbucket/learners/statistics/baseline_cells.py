@@ -288,7 +288,7 @@ def _describe_cell(line: BaselineLine, cell: Cell) -> Iterator[str]:
     else:
         decimals = max(0, decimals_for(estimate.error, 2))
         yield format_number(estimate.value, decimals)
-        yield _format_outwards(*estimate.ends, decimals)
+        yield format_outwards(*estimate.ends, decimals)
     if cell.is_clipped:
         yield f"clipped to {format_end(cell.clipped_low)} … {format_end(cell.clipped_high)}"
         yield f"outside: {_format_percent_range(cell.outside_low or 0, cell.outside_high or 0)}"
@@ -305,17 +305,17 @@ def _describe_count(count: Estimate, share: Estimate | None) -> Iterator[str]:
     yield text
 
     if is_noised:
-        interval = _format_outwards(*count.ends, decimals=0)
+        interval = format_outwards(*count.ends, decimals=0)
         if share:
             interval += f" ({_format_percent_range(*share.ends)})"
         yield interval
 
 
 def _format_percent_range(low: float, high: float) -> str:
-    return _format_outwards(100 * low, 100 * high, decimals=1) + f"{SPACE}%"
+    return format_outwards(100 * low, 100 * high, decimals=1) + f"{SPACE}%"
 
 
-def _format_outwards(low: float, high: float, decimals: int) -> str:
+def format_outwards(low: float, high: float, decimals: int) -> str:
     """Format an interval with its ends rounded outwards."""
     scale = 10.0 ** min(decimals, 100)  # the limit prevents an overflow
     low = math.floor(low * scale + _ROUNDING_TOLERANCE) / scale

@@ -2,7 +2,8 @@
 
 The bins come from earlier rounds, and noise may have put them anywhere. Given the bins, the counts have fresh noise of
 known size. So the intervals assume nothing about the bins, nor about where the rows lie within a bin. Badly placed bins
-can widen an interval or cause an estimate to be withheld, but cannot make it wrong. Sampling error is not included.
+can widen an interval or cause an estimate to be withheld, but cannot make it wrong. The exception is a mean of
+clipped values, whose interval must guess how far they reach (see `tails`). Sampling error is not included.
 
 The range that the bins cover is *agreed* if the study's settings state it. Otherwise it is *learned* from the data.
 """
@@ -18,6 +19,7 @@ import numpy as np
 from fedbucket.learners.prediction.hidden_ranges import ZERO_WIDTH, is_hidden
 from fedbucket.learners.results.intervals import Estimate, Z, estimate_from_bounds, estimate_from_sd, estimate_ratio
 from fedbucket.learners.statistics.edges import NARROW
+from fedbucket.learners.statistics.tails import allow_for_tail
 from fedbucket.learners.statistics.whole_numbers import choose_whole_number
 from fedbucket.tables.rows.encoding import Floats
 
@@ -120,7 +122,7 @@ class BinnedColumn:
     is_whole: bool = False
 
     def summarise(self, measured: MeasuredSum | None = None, is_agreed: bool = False) -> NumberSummary:
-        """Return the quantiles, and the mean of the values clipped to the outer edges.
+        """Return the quantiles, and the mean of the values clipped to the outer edges, with an allowance for that.
 
         Args:
             measured: the sums for the mean, if the study has released them. Otherwise the mean comes from the bins.
@@ -156,7 +158,12 @@ class BinnedColumn:
         mean = self._measured_mean(measured) if measured else self._binned_mean(vast_bins)
         if mean is None:
             return NumberSummary(TOO_FEW, quantiles)
-        return NumberSummary(mean.within(clipped.low, clipped.high), quantiles, clipped)
+        mean = mean.within(clipped.low, clipped.high)
+        # An agreed range is taken to hold all values, unless the counts show otherwise. Many rows are not a tail.
+        shows_tail = self._has_rows(self.counts[[0, -1]]) and not has_many_outside
+        if self.noise_sd and (shows_tail or not is_agreed):
+            mean = allow_for_tail(mean, self.edges, self.counts, self.noise_sd)
+        return NumberSummary(mean, quantiles, clipped)
 
     def _shows_only_zeros(self) -> bool:
         """Return whether only zeros stand out between the outer edges, so that a mean may clip all other values."""
