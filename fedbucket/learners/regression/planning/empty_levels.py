@@ -4,9 +4,13 @@ A prediction model lists the *empty level*, "", for such cells. In a regression 
 other estimates would not be adjusted for the category in those rows.
 """
 
+from collections.abc import Iterator
+
 import numpy as np
 
+from fedbucket.learners.prediction.coefficients import format_first_names
 from fedbucket.learners.regression.design import Design
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Columns
 
@@ -31,9 +35,25 @@ def drop_missing_levels(table: Table) -> Table:
     return table.model_copy(update={"columns": columns})
 
 
-def has_unused_level(table: Table, rows: Columns) -> bool:
-    """Return whether all rows of an input's level are left out, as when a question is skipped for that level."""
+def list_unused_levels(table: Table, rows: Columns) -> list[str]:
+    """Return each input's levels whose rows are all left out, as when a question is skipped for that level."""
     design = Design(table)
     complete = design.complete_rows(rows)
-    categories = [name for name, column in design.inputs.items() if isinstance(column, Category)]
-    return any(not np.isin(table.included_levels(name), complete.values[name]).all() for name in categories)
+    unused = []
+    for name, column in design.inputs.items():
+        if isinstance(column, Category):
+            indices = np.setdiff1d(table.included_levels(name), complete.values[name])
+            unused += [f"{name}: {column.levels[index]}" for index in indices]
+    return unused
+
+
+def warn_of_unused_levels(table: Table, rows: Columns) -> Iterator[Notice]:
+    """Warn that a private fit cannot determine the terms of such levels."""
+    unused = list_unused_levels(table, rows)
+    if unused:
+        yield Notice(
+            "withheld",
+            f"No complete row was found for {format_first_names(unused)}.",
+            "A private fit gives no interval for such a level, and may be unable to predict.",
+            "Remove it from `levels`, or leave out the input that its rows lack.",
+        )

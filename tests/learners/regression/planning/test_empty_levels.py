@@ -70,6 +70,16 @@ def test_a_level_without_complete_rows_costs_only_its_own_estimate(tmp_path):
     assert terms["ward: c"].withheld
 
 
+@pytest.mark.parametrize("is_skipped", [True, False])
+def test_private_draft_names_a_level_without_complete_rows(tmp_path, is_skipped):
+    is_in_c = ROWS.smoker.isna() if is_skipped else ROWS.index < 300
+    rows = ROWS.assign(ward=np.where(is_in_c, "c", np.resize(["a", "b", "b"], len(ROWS))))
+    prepared = draft_study(tmp_path, [rows], RegressionRequest(inputs=["smoker", "ward"]), target="ill")
+    warnings = [notice.sentence for notice in prepared.notices if "No complete row" in notice.sentence]
+    assert len(warnings) == is_skipped
+    assert all("ward: c" in warning for warning in warnings)
+
+
 def test_curves_have_no_empty_group_and_the_warning_counts_its_rows(tmp_path):
     request = RegressionRequest(private=False, inputs=[""], time="days", event="ill", group="smoker")
     prepared = draft_study(tmp_path, [ROWS], request)
