@@ -4,7 +4,8 @@
     python -m benchmarks.tables.regression_coverage --studies 100 [--masked] [--json OUT] [MODEL]...
 
 Each study resamples every site's rows, or persons, and runs all rounds in memory with the settings that `fedbucket new`
-proposes. The pooled estimate comes from a fit to the original rows without noise. For survival, that is a Cox model.
+proposes. The pooled estimate comes from a fit to the original rows without noise or clipping. For survival, that is a
+Cox model, and curves are compared with Kaplan and Meier's.
 """
 
 import tempfile
@@ -27,7 +28,6 @@ from fedbucket.learners.prediction.coefficients import Estimates
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.output.curve_exhibits import find_median
-from fedbucket.learners.sums.learner import Total
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns, join_columns
 from fedbucket.tables.rows.encoding import Floats
@@ -90,12 +90,13 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
     random = np.random.default_rng(seed)
     pooled = fit_pooled(table, sites)
     truth = {coefficient.term: coefficient for coefficient in pooled.coefficients}
-    curves = _exact_curves(table, sites)
+    curves = _fit_curves(table, sites)
     widths = np.full((studies, len(truth)), np.nan)
     covers = np.zeros((studies, len(truth)), np.bool_)
     bands = []
     medians = []
-    exact_medians = _exact_medians(table, sites)
+    # The median is infinite if a curve stays above one half.
+    exact_medians = {group: np.nan_to_num(curve.quantile(0.5), nan=np.inf) for group, curve in curves.items()}
     for study in range(studies):
         # `noise_sd` is the noise of all sites together, so their rows can be summed as if they were one site.
         model = fit_sites(table, [_resample(sites, random)], noise_sd, random)
@@ -108,8 +109,8 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
             if private.standard_error and exact.standard_error:
                 widths[study, index] = private.standard_error / exact.standard_error
                 covers[study, index] = private.low <= exact.estimate <= private.high
-        # The noiseless curve ends once no row is at risk. Beyond that time, its survival is taken as 0.
-        bands += [point.low <= curves.get((point.group, point.time), 0) <= point.high for point in results.curves]
+        for point in results.curves:
+            bands.append(point.low <= _read_survival(curves[point.group], point.time) <= point.high)
         for group, time in exact_medians.items():
             median = find_median([point for point in results.curves if point.group == group])
             if median.time is not None:
@@ -119,26 +120,29 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
     return Coverage(list(truth), pooled.rows, widths, covers, bands, medians)
 
 
-def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
-    """Return each group's Kaplan-Meier median survival time, which is infinite if its curve stays above one half."""
+def _fit_curves(table: Table, sites: list[Columns]) -> dict[str, SurvfuncRight]:
+    """Return each group's Kaplan-Meier curve."""
     if table.survival is None:
         return {}
     rows = _join(sites)
     survival = table.survival
-    medians = {}
+    curves = {}
     for index, group in enumerate(LifeTable(table).groups):
         if survival.group:
             values = rows.take(rows.values[survival.group] == index).values
         else:
             values = rows.values
         is_event = values[table.target] == table.classes.index(survival.event)
-        curve = SurvfuncRight(values[survival.time], is_event)
-        medians[group] = float(np.nan_to_num(curve.quantile(0.5), nan=np.inf))
-    return medians
+        curves[group] = SurvfuncRight(values[survival.time], is_event)
+    return curves
+
+
+def _read_survival(curve: SurvfuncRight, time: float) -> float:
+    return float(curve.surv_prob[curve.surv_times <= time].min(initial=1.0))
 
 
 def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
-    """Return the noiseless fit, with robust standard errors.
+    """Return the noiseless fit, with robust standard errors. The outcome is not clipped to its bounds.
 
     For survival, this is a Cox model, which treats each site as a stratum with its own baseline hazard. If the private
     model has site effects, these strata take their place. Otherwise, the sites are joined into a single stratum.
@@ -149,23 +153,14 @@ def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
         changes["site_effects"] = ()
     elif table.survival:
         sites = [_join(sites)]
-    reference_table = table.model_copy(update={table.model: model_settings.model_copy(update=changes)})
+    columns = dict(table.columns)
+    if not table.classes:
+        columns[table.target] = columns[table.target].model_copy(update={"range": None})
+    reference_table = table.model_copy(
+        update={table.model: model_settings.model_copy(update=changes), "columns": columns}
+    )
     model = fit_sites(reference_table, sites, noise_sd=0.0, random=np.random.default_rng(0), rounds=12)
     return estimate(model)
-
-
-def _exact_curves(table: Table, sites: list[Columns]) -> dict[tuple[str, float], float]:
-    """Return the survival probabilities of the life table without noise, by (group, time)."""
-    if table.survival is None:
-        return {}
-    life_table = LifeTable(table)
-    counts = life_table.sum_rows(_join(sites))
-    curves = life_table.curves(life_table.step(Total(counts, noise_sd=0.0)))
-    survival = {}
-    for group, points in curves.items():
-        for point in points:
-            survival[group, point.time] = point.survival
-    return survival
 
 
 def _join(sites: list[Columns]) -> Columns:
