@@ -142,7 +142,7 @@ def _sample(column: Floats, is_second: np.ndarray, generator: Generator) -> Floa
     """Draw a value for each row. The rows of the second group get the larger of two draws in half of the cases."""
     first, other = generator.choice(column, (2, len(is_second)))
     takes_larger = is_second & (generator.random(len(is_second)) < 0.5)
-    return np.where(takes_larger, np.maximum(first, other), first)
+    return np.asarray(np.where(takes_larger, np.maximum(first, other), first))
 
 
 def _make_table(names: list[str], has_groups: bool) -> Table:
