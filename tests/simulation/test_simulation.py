@@ -25,7 +25,17 @@ from tests.simulation.world import World
 SCHEDULES = 80  # about three seconds
 MASKED_SEED = 9  # a schedule with DP and secure aggregation, which draws the most randomness
 ROLLBACK_SEED = 763657328741  # a site is rolled back, and then asked for shares in a round without its upload
-REPLACED_SEED = 68321852216  # an upload is lost, and the parent rejects another file under its key
+REPLACED_SEED = 68321852216
+REPLACED_UPLOAD = {  # an upload is lost, and the parent rejects another file under its key
+    "clients": "4",
+    "private": "True",
+    "seconds until fault injection ends": "700.0",
+    "seconds between timers": "75.0",
+    "dogwood in round 0": "uploads with another tool, late",
+    "the event of public/models/000000 in the parent bucket": "late by 130 s",
+    "the private state of dogwood after round 0": "loses its release, and the parent loses the uploaded copy",
+    "the event of updates/dogwood/000000 in the parent bucket": "lost",
+}
 QUORUM_MUTANT = "the quorum is one too low"
 
 
@@ -52,13 +62,13 @@ def test_site_without_an_upload_notices_its_rollback(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.lengthy
 def test_verify_accepts_a_rejected_file_but_not_the_upload_that_it_replaced(monkeypatch: pytest.MonkeyPatch):
-    assert run(REPLACED_SEED).law is None
+    assert run(REPLACED_SEED, REPLACED_UPLOAD).law is None
 
     def find_original(actors, key, _):
         return actors._world.parent.first[key].sha256
 
     monkeypatch.setattr("tests.simulation.others.ExternalActors._find_rejected_digest", find_original)
-    assert run(REPLACED_SEED).law == "verify accepts a genuine history"
+    assert run(REPLACED_SEED, REPLACED_UPLOAD).law == "verify accepts a genuine history"
 
 
 @pytest.mark.lengthy
