@@ -218,7 +218,7 @@ def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
     if evaluation.withheld:
         yield Notice("no-evaluation", f"The study released no evaluation: {evaluation.withheld}.")
     for name, reason in evaluation.withheld_metrics.items():
-        yield Notice("withheld", f"The {label(name)} is withheld: {reason}.")
+        yield Notice("withheld", f"The study's own {label(name)} is withheld: {reason}.")
 
 
 def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:

@@ -4,6 +4,7 @@ A *gain* is the improvement over a local-only model. It is *significant* if its 
 *untested* if it has no interval or was not measured (None). A gain that is not significant counts for neither model.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 
 from fedbucket.learners.results.scores import Gain
@@ -12,6 +13,7 @@ from fedbucket.wording import all_of, count, join_first_few
 
 FEDERATED = "the federated model"
 _LOCAL = "a local one"
+_MIN_TESTED_SHARE = 0.8  # of the rows; otherwise the tested sites' mean says too little about the table's
 
 
 def is_tested(gain: Gain | None) -> bool:
@@ -45,8 +47,36 @@ def judge_gain(opening: str, gain: Gain | None, model: str = FEDERATED, baseline
     return Answer(f"{opening}, the difference between {model} and {baseline} was ", "not tested", ".")
 
 
-def judge_sites(opening: str, gains: Mapping[str, Gain | None], model: str = FEDERATED) -> Answer:
-    """Return the verdict on each site's gain. It counts the significant gains and losses, and the untested sites."""
+def average_gains(gains: Mapping[str, Gain | None], rows: Mapping[str, int]) -> Gain | None:
+    """Return the mean gain of sites with their own rows, weighted by those. None if too many rows are untested.
+
+    The sites' errors are independent, so their weighted half-widths add in quadrature.
+    """
+    tested_rows = 0
+    weighted_gains = 0.0
+    weighted_half_widths = []
+    for site, site_rows in rows.items():
+        gain = gains.get(site)
+        if gain is None or gain.low is None or gain.high is None:
+            continue
+        tested_rows += site_rows
+        weighted_gains += site_rows * gain.gain
+        weighted_half_widths.append(site_rows * (gain.high - gain.low) / 2)
+    if not tested_rows or tested_rows < _MIN_TESTED_SHARE * sum(rows.values()):
+        return None
+    mean = weighted_gains / tested_rows
+    half_width = math.hypot(*weighted_half_widths) / tested_rows
+    return Gain(gain=mean, low=mean - half_width, high=mean + half_width)
+
+
+def judge_sites(
+    opening: str, gains: Mapping[str, Gain | None], model: str = FEDERATED, mean: Gain | None = None
+) -> Answer:
+    """Return the verdict on each site's gain. It counts the significant gains and losses, and the untested sites.
+
+    Args:
+        mean: the result of `average_gains`. A small loss at every site can be significant only on average.
+    """
     untested = [site for site, gain in gains.items() if not is_tested(gain)]
     if len(untested) == len(gains):
         return judge_gain(opening, None, model)
@@ -58,17 +88,31 @@ def judge_sites(opening: str, gains: Mapping[str, Gain | None], model: str = FED
         ending = f"; at {count(len(untested), 'site')} ({join_first_few(untested)}), the difference was not tested."
     winners = [site for site, gain in gains.items() if is_significant_gain(gain)]
     losers = _list_losers(gains)
-    if not winners and not losers:
+    where_better = _locate(winners, len(gains), on_average=is_significant_gain(mean))
+    where_worse = _locate(losers, len(gains), on_average=is_significant_loss(mean), with_names=True)
+    if not where_better and not where_worse:
         return _say_too_few(opening, model, _LOCAL)._replace(after=ending)
 
     findings = []
-    if winners:
-        findings.append(f"significantly better than {_LOCAL} at {_count_sites(winners, len(gains))}")
-    if losers:
-        baseline = "" if winners else f" than {_LOCAL}"
-        names = "" if len(losers) == len(gains) else f" ({join_first_few(losers)})"
-        findings.append(f"significantly worse{baseline} at {_count_sites(losers, len(gains))}{names}")
+    if where_better:
+        findings.append(f"significantly better than {_LOCAL} {where_better}")
+    if where_worse:
+        baseline = "" if where_better else f" than {_LOCAL}"
+        findings.append(f"significantly worse{baseline} {where_worse}")
     return Answer(f"{opening}, {model} is ", ", and ".join(findings), ending)
+
+
+def _locate(sites: Sequence[str], total: int, *, on_average: bool, with_names: bool = False) -> str:
+    """Return where a difference is significant, such as "at 2 of 3 sites and on average"; empty if nowhere."""
+    if len(sites) == total:
+        return f"at {all_of(total, 'site')}"
+    places = []
+    if sites:
+        names = f" ({join_first_few(sites)})" if with_names else ""
+        places.append(f"at {len(sites)} of {total} sites{names}")
+    if on_average:
+        places.append("on average")
+    return " and ".join(places)
 
 
 def _say_too_few(opening: str, model: str, baseline: str) -> Answer:
@@ -80,10 +124,3 @@ def _list_losers(gains: Mapping[str, Gain | None]) -> list[str]:
     """Return the sites with a significant loss, the largest loss first."""
     losses = {site: gain.gain for site, gain in gains.items() if gain is not None and is_significant_loss(gain)}
     return sorted(losses, key=lambda site: losses[site])
-
-
-def _count_sites(sites: Sequence[str], total: int) -> str:
-    """Return "all three sites" or "2 of 3 sites"."""
-    if len(sites) == total:
-        return all_of(total, "site")
-    return f"{len(sites)} of {total} sites"

@@ -12,7 +12,7 @@ from fedbucket.learners.results.gains import PERSONALIZED_NOTE, gain_over_local,
 from fedbucket.learners.results.model_table import ScoredRows, tabulate_models
 from fedbucket.learners.results.scores import Gain, find_label
 from fedbucket.learners.results.study import Answer, ModelComparison
-from fedbucket.learners.results.verdict import is_significant, judge_gain, judge_sites
+from fedbucket.learners.results.verdict import average_gains, is_significant, judge_gain, judge_sites
 from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.site_comparison import (
     BASELINE_TRAINING,
@@ -22,6 +22,8 @@ from fedbucket.reports.content.site_comparison import (
 from fedbucket.wording import label, metric, shorten_name
 
 _MAX_LISTED_SITES = 5
+_FEW_ROWS = 100
+_SITE_LABEL_WIDTH = 36  # for a site's name and a remark, so that the table fits 100 columns
 _ON_TEST_SET = "On the common test rows"
 _BOOSTING_NOTE = (
     "The better local model is a site's additive model or its boosted trees, whichever wins a cross-validation."
@@ -119,12 +121,16 @@ def _score_single_sites(sites: Sequence[ClientResult], name: str) -> list[Scored
     lines = [ScoredRows(f"at {shorten_name(site.client)}", site.results[name].values) for site in ranked]
     if len(lines) <= _MAX_LISTED_SITES:
         return lines
-    smallest = lines[0]
-    largest = lines[len(gains) - 1]  # sites without a gain are ranked after it
-    return [
-        smallest._replace(rows=f"{smallest.rows} (smallest gain)"),
-        largest._replace(rows=f"{largest.rows} (largest gain)"),
-    ]
+    largest = ranked[len(gains) - 1]  # sites without a gain are ranked after it
+    return [_score_extreme_site(ranked[0], name, "smallest gain"), _score_extreme_site(largest, name, "largest gain")]
+
+
+def _score_extreme_site(site: ClientResult, name: str, remark: str) -> ScoredRows:
+    """Return a site's line, with its number of rows if that is small, as it often is for an extreme gain."""
+    if 0 < site.rows < _FEW_ROWS:
+        remark += f", {site.rows} rows"
+    site_name = shorten_name(site.client, _SITE_LABEL_WIDTH - len(remark))
+    return ScoredRows(f"at {site_name} ({remark})", site.results[name].values)
 
 
 def _state_score(name: str, scored: ScoredRows) -> Answer:
@@ -159,7 +165,9 @@ def _judge_models(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
 
     gains = _list_gains(run, own_sites, name)
     opening = "On their own rows" if len(gains) > 1 else "On the site's own rows"
-    on_own_rows = judge_sites(opening, gains)
+    rows = {client.client: client.rows for client in own_sites}
+    mean_gain = average_gains(gains, rows)
+    on_own_rows = judge_sites(opening, gains, mean=mean_gain)
     if name in run.results and not is_rehearsal:
         on_test_set = _judge_test_set(run, name)
         if _leads_with_test_set(run, name, is_rehearsal):
@@ -168,13 +176,14 @@ def _judge_models(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
 
     personalized: dict[str, Gain | None] = dict.fromkeys(gains)
     personalized |= {client.client: client.personalized_gains.get(name) for client in own_sites}
+    personalized_mean = average_gains(personalized, rows)
     # A second "too few to tell" adds nothing, except in `simulate`, where no report says that these models lack DP.
-    has_difference = any(map(is_significant, [*gains.values(), *personalized.values()]))
+    has_difference = any(map(is_significant, [*gains.values(), mean_gain, *personalized.values(), personalized_mean]))
     is_informative = has_difference or (is_rehearsal and run.private)
     if not any(personalized.values()) or not is_informative:
         return [on_own_rows]
     model = "a personalised model (no differential privacy)" if run.private else "a personalised model"
-    return [on_own_rows, judge_sites("On those rows", personalized, model)]
+    return [on_own_rows, judge_sites("On those rows", personalized, model, personalized_mean)]
 
 
 def _list_gains(run: RunFacts, scored_sites: Sequence[ClientResult], name: str) -> dict[str, Gain | None]:

@@ -65,6 +65,10 @@ def list_lines(table):
         ([UNTESTED, BETTER, BETTER], ["at 2 of 3 sites", "(s0), the difference was not tested"], ["all three"]),
         ([UNTESTED, SLIGHTLY_WORSE], ["too few to tell", "(s0), the difference was not tested"], ["worse"]),
         ([gain(0.02), gain(-0.02)], ["too few to tell"], ["better", "worse"]),  # each interval ends at 0
+        ([SLIGHTLY_WORSE] * 8, ["significantly worse than a local one on average"], ["too few", "better", "sites"]),
+        ([BETTER, *[SLIGHTLY_BETTER] * 7], ["better than a local one at 1 of 8 sites and on average"], ["worse"]),
+        ([gain(0.03), *[gain(-0.019)] * 7], ["better than a local one at 1 of 8 sites, and", "worse on average"], []),
+        ([*[UNTESTED] * 3, *[SLIGHTLY_WORSE] * 8], ["too few to tell", "not tested"], ["average"]),
         ([WORSE], ["the site's own rows", "significantly worse"], ["better"]),
     ],
 )
@@ -72,6 +76,16 @@ def test_the_verdict_counts_only_significant_differences(gains, stated, unstated
     (sentence,) = list_sentences(*map(site, gains), **NO_TEST_SET)
     assert [fact for fact in stated if fact not in sentence] == []
     assert [fact for fact in unstated if fact in sentence] == []
+
+
+def test_the_average_is_weighted_like_the_table():
+    (sentence,) = list_sentences(site(BETTER, rows=100), site(gain(-0.05), rows=2000), **NO_TEST_SET)
+    assert "(s1) and on average" in sentence
+
+
+def test_sites_that_share_the_test_set_are_not_averaged():
+    (sentence,) = list_sentences(*[site(SLIGHTLY_WORSE, own=False)] * 8)
+    assert "too few to tell" in sentence
 
 
 def test_each_set_of_rows_gets_a_line_and_a_sentence():
@@ -96,10 +110,10 @@ def test_sites_scored_on_the_test_set_stay_out_of_the_own_rows():
 
 @pytest.mark.parametrize(
     ("others", "labels"),
-    [(1, ["at s1", "at s2", "at s0"]), (18, ["at s1 (smallest gain)", "at s0 (largest gain)"])],
+    [(1, ["at s1", "at s2", "at s0"]), (18, ["at s1 (smallest gain)", "at s0 (largest gain, 60 rows)"])],
 )
 def test_without_a_test_set_single_sites_get_a_line(others, labels):
-    sites = [site(BETTER), site(WORSE, alone=0.9), *[site(SLIGHTLY_BETTER, alone=0.79)] * others]
+    sites = [site(BETTER, rows=60), site(WORSE, alone=0.9), *[site(SLIGHTLY_BETTER, alone=0.79)] * others]
     _, *rows = compare(*sites, **NO_TEST_SET).table.rows
     assert [row.label for row in rows] == labels
     assert rows[0].cells == ("0.800", "0.900")
