@@ -282,6 +282,7 @@ class TableModel:
 
         Returns probabilities, shape (n, classes), or values, shape (n, 1).
         """
+        self.require_sound_predictions()
         parsed = parse_block(self.table.features, block)
         check.add(block, parsed)
         return self.order_outputs(self.predictor.outputs(parsed))
@@ -311,6 +312,9 @@ class TableModel:
                 f"{source} has no fitted round, so its predictions would mean nothing. "
                 "`fedbucket status` shows the study's progress"
             )
+
+    def require_sound_predictions(self) -> None:
+        """Raise TaskError if the model's own figures show that its predictions are wrong. Its estimates can hold."""
 
     def start_input_check(self) -> InputCheck:
         """Return an empty check of rows to score."""

@@ -16,6 +16,7 @@ from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.notes import METHOD_NAMES, SITE_DISCLOSURE, describe_own_fits
 from fedbucket.learners.regression.output.presentation import present_regression
+from fedbucket.learners.regression.planning.empty_levels import warn_of_missing_levels
 from fedbucket.learners.regression.planning.forecast import forecast_regression
 from fedbucket.learners.regression.planning.time_grid import warn_of_event_times
 from fedbucket.learners.regression.table_model import load_regression
@@ -91,7 +92,8 @@ class RegressionKind(SumKind):
         return splits + super().list_splits()
 
     def forecast(self, event_rate: float | None = None) -> Forecast:
-        return forecast_regression(self.settings, event_rate)
+        forecast = forecast_regression(self.settings, event_rate)
+        return forecast._replace(notices=(*forecast.notices, *warn_of_missing_levels(self.table)))
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         return present_regression(self.settings, fields)

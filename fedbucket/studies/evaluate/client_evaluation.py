@@ -10,6 +10,7 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.baseline_checks import describe_failure, name_local_models, warn_of_failure
 from fedbucket.learners.results.made_up import require_real_study
 from fedbucket.learners.results.scores import ClientEvaluation, Scores, warn_of_shape_groups
+from fedbucket.learners.results.stored_notices import read_notices
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.scale import warn_of_samples
 from fedbucket.protocol import keys
@@ -68,8 +69,15 @@ def evaluate_global_model(
         in_sample = site.score_own_rows(model)
         if in_sample is None:
             raise TaskError(f"{client.data}: expected complete rows (for survival, with an event) to score, got none")
+        study_notices = read_notices(kind.read_results(parent, newest_round))
         return ClientEvaluation(
-            federation=federation, round=newest_round, federated=in_sample, alone=None, constant=None, held_out=False
+            federation=federation,
+            round=newest_round,
+            federated=in_sample,
+            alone=None,
+            constant=None,
+            held_out=False,
+            notices=tuple(notice for notice in study_notices if notice.code == "miscalibrated"),
         )
 
     federated_scores = site.score(model)  # None without held-out rows

@@ -13,7 +13,7 @@ from fedbucket.learners.prediction.coefficients import WARNING, WEIGHTED_ROWS, f
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.extreme_sites import warn_of_extreme_sites
-from fedbucket.learners.regression.planning.empty_levels import has_missing_level
+from fedbucket.learners.regression.planning.empty_levels import warn_of_missing_levels
 from fedbucket.learners.regression.private_fit.clipped import counts_disagree
 from fedbucket.learners.regression.private_fit.long_tails import IGNORED_TAIL, ignores_tail
 from fedbucket.learners.regression.status import FitStatus, Withheld
@@ -85,30 +85,12 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
             "Too few values are neither 0 nor missing, so predictions cannot check their size.",
             "Give such a column a range in the study's settings, or leave it out.",
         )
-    yield from _warn_of_missing_levels(model)
+    yield from warn_of_missing_levels(model.table)
     yield from warn_of_extreme_sites(model)
     yield from _warn_of_short_follow_up(model)
     has_robust_errors = model.is_noised or section.robust or model.table.person  # clustered errors are robust too
     if model.table.family == "poisson" and not has_robust_errors:
         yield from _warn_of_overdispersion(model)
-
-
-def _warn_of_missing_levels(model: RegressionModel) -> Iterator[Notice]:
-    """Warn of the inputs whose missing values are a level: a user has listed it, or an earlier version's draft did."""
-    table = model.table
-    names = []
-    for name, column in model.design.inputs.items():
-        if isinstance(column, Category) and has_missing_level(column):
-            is_included = column.levels.index("") in table.included_levels(name)
-            if is_included:
-                names.append(name)
-    if names:
-        yield Notice(
-            "biased-method",
-            f"Rows with an empty {format_first_names(names)} are kept as a level, which can bias the other estimates.",
-            "In those rows, the model does not adjust for that column.",
-            'To leave them out, remove "" from its `levels` in a new study.',
-        )
 
 
 def _may_have_runaway_sites(model: RegressionModel) -> bool:

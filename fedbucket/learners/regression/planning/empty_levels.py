@@ -35,6 +35,23 @@ def drop_missing_levels(table: Table) -> Table:
     return table.model_copy(update={"columns": columns})
 
 
+def warn_of_missing_levels(table: Table) -> Iterator[Notice]:
+    """Warn of the inputs whose missing values are a level: a user has listed it, or an earlier version's draft did."""
+    names = []
+    for name, column in Design(table).inputs.items():
+        if isinstance(column, Category) and has_missing_level(column):
+            is_included = column.levels.index("") in table.included_levels(name)
+            if is_included:
+                names.append(name)
+    if names:
+        yield Notice(
+            "biased-method",
+            f"Rows with an empty {format_first_names(names)} are kept as a level, which can bias the other estimates.",
+            "In those rows, the model does not adjust for that column.",
+            'To leave them out, remove "" from its `levels` in a new study.',
+        )
+
+
 def list_unused_levels(table: Table, rows: Columns) -> list[str]:
     """Return each input's levels whose rows are all left out, as when a question is skipped for that level."""
     design = Design(table)

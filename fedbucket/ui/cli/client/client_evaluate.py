@@ -166,5 +166,6 @@ def _describe_fit(evaluation: ClientEvaluation) -> str:
     lines = [f"{evaluation.federation}, model {evaluation.round}, on your {evaluation.federated.rows} rows:"]
     lines += [f"  {label(name)}  {metric(name, metrics[name])}" for name in metric_order(metrics)]
     lines.append("The model holds out no rows and was fitted on these too, so the figures are optimistic.")
+    lines += [escape_invisible(notice.line) for notice in evaluation.notices]
     lines.append(f"privacy: {NOT_NOISED}")
     return "\n".join(lines)

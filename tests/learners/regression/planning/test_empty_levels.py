@@ -10,6 +10,7 @@ import statsmodels.formula.api as smf
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.learners.statistics.proposal import StatisticsRequest
+from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
 from tests.support.data.site_tables import draft_study, join_notices
 from tests.support.learners.drafted_fits import fit_draft
@@ -108,6 +109,13 @@ def test_a_listed_empty_level_stays(tmp_path):
     listed = plan_for_members(prediction, EXACT, {"table.columns.smoker.levels": ["no", "yes", ""]})
     assert listed.columns["smoker"].levels == ("no", "yes", "")
     assert EXACT.propose_from_schema(listed, Scope(is_private=False)).columns["smoker"].levels == ("no", "yes", "")
+
+
+@pytest.mark.parametrize("is_private", [True, False])
+def test_a_kept_empty_level_is_warned_of_before_the_study(tmp_path, is_private):
+    request = RegressionRequest(private=is_private, inputs=["smoker"], references=["smoker="])
+    settings = draft_study(tmp_path, [ROWS], request, target="ill").settings
+    assert "kept as a level" in join_notices(list_study_notices(settings))
 
 
 def test_a_criterion_can_name_the_empty_level(tmp_path):

@@ -63,7 +63,11 @@ def test_predictions_are_about_right_or_refused(tmp_path, outcome):
             refusals += 1
             with pytest.raises(TaskError, match="level has no rows"):
                 predict_mean(model)
+            with pytest.raises(TaskError, match="level has no rows"):
+                model.explain_row({})
+            assert "cannot predict" in str(model.results["notices"])
         else:
+            assert "cannot predict" not in str(model.results["notices"])
             assert predict_mean(model) == pytest.approx(TRUTHS[outcome], rel=0.3)
     assert 0 < refusals < 10
 
