@@ -358,7 +358,8 @@ def test_a_round_without_a_score_leaves_a_gap_in_the_curve() -> None:
 
 def test_clients_that_lose_are_named_first() -> None:
     report = page(regression())
-    assert "better than a local one at 2 of 3 sites." in report.text  # valley's loss in r² is not significant
+    # valley's loss in r² is not significant.
+    assert "better than a local one at 2 of 3 sites and on average." in report.text
     row_labels = [row[0] for row in report.rows]
     listed_sites = [label for label in row_labels if label in {"north", "south", "valley"}]
     assert listed_sites[:3] == ["valley", "north", "south"]
