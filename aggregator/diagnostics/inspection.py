@@ -106,7 +106,7 @@ class Status:
         skipped: the clients that the open round does not wait for, because they missed their last deadlines.
         replaced: the keys of the open round's accepted updates that have since been replaced or removed.
         void_rounds: the recent void rounds, oldest first.
-        outsiders: the members that a study has started without.
+        started_without: the outsiders of a study. A result names only those that its arithmetic leaves out.
     """
 
     federation: str
@@ -132,7 +132,7 @@ class Status:
     skipped: list[str] = field(default_factory=list)
     replaced: list[str] = field(default_factory=list)
     void_rounds: list[VoidRound] = field(default_factory=list)
-    outsiders: list[str] = field(default_factory=list)
+    started_without: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -149,7 +149,7 @@ def _add_study_status(summary: RunSummary, settings: FederationSettings, status:
     summary.purpose = settings.study.purpose if settings.study else None
     summary.waiting = status.waiting
     summary.decisions = [asdict(standing) for standing in status.decisions]
-    summary.not_taking_part = list_exceptions(status.decisions, status.missing, status.outsiders)
+    summary.not_taking_part = list_exceptions(status.decisions, status.missing, status.started_without)
 
 
 def _list_unverified_devices(store: Store, settings: FederationSettings, objects: _Objects) -> dict[str, str]:

@@ -91,7 +91,7 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
             )
         decision_text = None
         if decision is not None:
-            is_outsider = open_member(party.client_file).id in progress["status"].outsiders
+            is_outsider = open_member(party.client_file).id in progress["status"].started_without
             decision_text = describe_own_decision(decision, is_outsider)
         return render("study.html", name=name, decision=decision, decision_text=decision_text, **progress)
     except UpgradeNeeded as error:
@@ -146,7 +146,9 @@ def _read_progress(name: str) -> dict[str, Any]:
         "entry": details.study,
         "client_state": client_state,
         "notes": [*list_notes(status), *describe_rejections(rejected_updates), *_describe_progress(view)],
-        "standings": {standing.client: describe_standing(standing, status.outsiders) for standing in status.decisions},
+        "standings": {
+            standing.client: describe_standing(standing, status.started_without) for standing in status.decisions
+        },
         "answers": {answer.client: answer for answer in status.answers},
         "name_state": name_state,
         "sections": sections,

@@ -168,7 +168,7 @@ def _list_notes(details: StudyDetails) -> Iterable[str | None]:
     # For a finished study without a finding, `_find_answer` shows `study.result`, which includes the next two notes.
     result_shows_warnings = status is not None and not has_answer and status.finished
     if status is not None and not result_shows_warnings:
-        yield "; ".join(list_exceptions(status.decisions, status.missing, status.outsiders))
+        yield "; ".join(list_exceptions(status.decisions, status.missing, status.started_without))
         yield status.outcome.warning if status.outcome else None
     has_decided = study.decision not in (None, "undecided")
     is_taking_part = study.decision == "approved" and study.state != "waiting"
