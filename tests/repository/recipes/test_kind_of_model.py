@@ -228,8 +228,10 @@ def test_new_model_needs_one_folder_and_two_edits(tmp_path):
     labels = [label for label, *_ in predictions]
     assert labels[:2] == ["well", "ill"]
     assert "The first class is most frequent at west." in local["printed"]
+    # A local report leads with the comparison of models, so only the consortium's emphasises the model's own answer.
+    assert "The first class is most frequent at west.</p>" in local["page"]
+    assert "The first class is most frequent at <b>" in consortium["page"]
     for page in (local["page"], consortium["page"]):
-        assert "The first class is most frequent at <b>" in page
         assert "Rows by level" in page
         assert 'aria-label="First class.' in page
     assert local["figure"].count("<circle") == 2
