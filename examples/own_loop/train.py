@@ -15,6 +15,10 @@ from typing import Any
 
 import numpy as np
 import torch
+
+# PyTorch imports this module on demand. Once a process group exists, that import keeps the group alive for good, and
+# its threads may abort the process at exit.
+import torch.distributed.nn
 from torch import distributed, nn
 
 import fedbucket
