@@ -13,9 +13,11 @@ from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 from fedbucket.client.ledger.charges import Spending, events_of
 from fedbucket.client.ledger.forecast import describe_shortfall, forecast
 from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.ledger.round_account import spending_of
 from fedbucket.client.ledger.shares import share_of_epsilon, share_of_events
 from fedbucket.client.ledger.totals import compose_costs
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps, epsilon
+from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import BudgetExceeded, LedgerError
@@ -33,6 +35,7 @@ def epsilon_of(share):
 
 
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=epsilon_of(1.0001), delta=DELTA)
+LARGE_BUDGET = BUDGET.model_copy(update={"epsilon": 50.0})
 STUDY_COST = get_sigma_gaussian(4.0, DELTA) ** -2  # of `PRIVACY`
 
 
@@ -120,6 +123,15 @@ def test_reservation_may_use_the_budget_to_the_last_digit(ledger):
     assert list_reserved(ledger) == [("first", 0)]
 
 
+def test_charge_may_use_the_budget_to_the_last_digit(ledger):
+    spending = spend("first", 0, 0.25)
+    needed = epsilon(spending.events, DELTA)
+    with pytest.raises(BudgetExceeded):
+        ledger.charge(BUDGET.model_copy(update={"epsilon": math.nextafter(needed, 0)}), spending)
+    entry = ledger.charge(BUDGET.model_copy(update={"epsilon": needed}), spending)
+    assert list(ledger.chain().charges) == [entry]
+
+
 @pytest.mark.parametrize("is_reserved_as_held_out", [False, True])
 def test_evaluation_is_charged_as_it_was_reserved(ledger, is_reserved_as_held_out):
     ledger.reserve(BUDGET, [spend("first", 0, 0.3), spend("first", 1, 0.3, held_out=is_reserved_as_held_out)])
@@ -202,6 +214,31 @@ def test_forecast_adds_the_unpaid_rounds(ledger):
     ] == pytest.approx(epsilon_of(0.3))
     with pytest.raises(LedgerError, match="unit"):
         forecast("alder", federation_settings(privacy=PRIVATE), genesis, charges, DELTA)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_one_more_round_is_the_first_unpaid_one_or_else_round_zero(ledger, is_finished):
+    settings = table_settings(rounds=3)
+    spendings = [spending_of(mechanism_of(settings, "a", round_), round_) for round_ in range(settings.total_rounds)]
+    shares = [spending.events[0].noise_multiplier ** -2 for spending in spendings]
+    assert shares[0] not in shares[1:]
+    expected = shares[0]
+    if is_finished:
+        for spending in spendings:
+            ledger.charge(LARGE_BUDGET, spending)
+        expected += STUDY_COST
+    genesis, charges, _ = ledger.read()
+    predicted = forecast("a", settings, genesis, charges, DELTA)["epsilon_with_one_more_round"]
+    assert predicted == pytest.approx(epsilon_of(expected))
+
+
+def test_budget_that_equals_the_forecast_has_no_shortfall(ledger):
+    settings = federation_settings(rounds=5, privacy=PRIVACY)
+    genesis = ledger.chain().genesis
+    needed = forecast("alder", settings, genesis, [], DELTA)["epsilon_with_all_rounds"]
+    budget = BUDGET.model_copy(update={"epsilon": needed})
+    client = client_settings("alder", settings).model_copy(update={"budget": budget})
+    assert describe_shortfall(client, settings, genesis, [], first=0) is None
 
 
 @pytest.mark.parametrize("affordable", [0, 1, 2, 3, 4])

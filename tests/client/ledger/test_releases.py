@@ -1,0 +1,158 @@
+"""A release or an upload names its charge, and so proves which entries the ledger must have."""
+
+import pytest
+
+from fedbucket.client.ledger.charges import Spending
+from fedbucket.client.ledger.entries import Entries
+from fedbucket.client.ledger.ledger import ENTRY, Ledger
+from fedbucket.client.ledger.open_metrics import list_open_metrics
+from fedbucket.client.ledger.releases import (
+    check_releases,
+    check_uploads,
+    list_newest_releases,
+    list_upload_witnesses,
+    record_release,
+    require_first_release,
+)
+from fedbucket.client.ledger.round_account import RoundAccount
+from fedbucket.client.privacy.accounting import GaussianRelease
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import LedgerError
+from fedbucket.protocol.settings import Budget
+from fedbucket.protocol.weights import layout
+from tests.support.data.tables import PRIVACY
+from tests.support.settings import client_settings, federation_settings
+from tests.support.stores.buckets import Bucket, Clock
+
+BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=50.0, delta=1e-5)
+STUDY = "a" * 64
+MODEL = "d" * 64
+LOST = "f" * 64
+RELEASE = keys.Release("orchard", 0)
+
+
+def spend(round_=0, model=MODEL):
+    return Spending("orchard", STUDY, round_, "test", (GaussianRelease(5.0),), model)
+
+
+def naming(entry, **metadata):
+    return layout.dump({}, {ENTRY: entry, **metadata})
+
+
+def upload(parent, round_, data):
+    parent.create(f"{keys.updates('orchard', 'alder')}{round_:06}.safetensors", data)
+
+
+@pytest.fixture
+def state():
+    return Bucket(Clock())
+
+
+@pytest.fixture
+def ledger(state):
+    ledger = Ledger(state, "data")
+    ledger.open("example", "add-or-remove", bytes(32))
+    return ledger
+
+
+def test_newest_readable_release_of_each_federation_is_listed(state):
+    expected = [str(keys.Release("apiary", 0)), str(keys.Release("orchard", 1))]
+    for key in [str(RELEASE), *expected]:
+        state.create(key, naming(LOST))
+    state.create(str(keys.Release("orchard", 2)), b"damaged")
+    state.create(str(keys.Release("meadow", 0, withdrawn=True)), b"{}")
+    assert [file.key for file in list_newest_releases(state)] == expected
+
+
+def test_upload_shows_that_the_whole_state_was_rolled_back(state, ledger):
+    parent = Bucket(Clock())
+    entries = Entries(state)
+    entries.note_seen(entries.read_all())  # a listing from before the charge
+    upload(parent, 0, naming(ledger.charge(BUDGET, spend())))
+    check_uploads(entries, parent, "orchard", "alder")
+
+    upload(parent, 1, naming(LOST))
+    upload(parent, 2, layout.dump({}, {}))  # another tool's upload
+    with pytest.raises(LedgerError, match=f"{LOST}, which is missing"):
+        check_uploads(entries, parent, "orchard", "alder")
+
+
+@pytest.mark.parametrize("last_closed", [None, 3, 23])
+def test_newest_upload_is_found_from_any_later_round(last_closed):
+    parent = Bucket(Clock())
+    assert list_upload_witnesses(parent, "orchard", "alder", last_closed) == []
+    upload(parent, 2, naming(MODEL))
+    upload(parent, 3, naming(LOST))
+    (witness,) = list_upload_witnesses(parent, "orchard", "alder", last_closed)
+    assert witness.entry == LOST
+
+
+def test_release_must_name_the_charge_of_its_own_round(ledger):
+    other_round = ledger.charge(BUDGET, spend(1))
+    for data in (naming(other_round), naming(LOST), layout.dump({}, {})):
+        with pytest.raises(LedgerError, match="did not charge that round"):
+            record_release(ledger, RELEASE, data)
+    with pytest.raises(LedgerError, match="is damaged"):
+        record_release(ledger, RELEASE, b"damaged")
+    assert ledger.chain().released == {}
+
+
+def test_charge_pays_for_one_release(ledger):
+    entry = ledger.charge(BUDGET, spend())
+    for _ in range(2):
+        record_release(ledger, RELEASE, naming(entry))
+    with pytest.raises(LedgerError, match="has SHA-256"):
+        record_release(ledger, RELEASE, naming(entry, attempt="second"))
+    assert ledger.chain().length == 3
+
+
+def test_only_known_charges_are_released_or_pruned(state, ledger):
+    entry = ledger.charge(BUDGET, spend())
+    with pytest.raises(LedgerError, match=f"{LOST} is not a charge"):
+        ledger.note_released(LOST, MODEL)
+    with pytest.raises(LedgerError, match=f"{LOST} is not a charge"):
+        ledger.note_pruned([entry, LOST])
+    assert Ledger(state, "data").chain().length == 2
+
+
+def test_pruned_round_is_never_released_again(ledger):
+    entry = ledger.charge(BUDGET, spend())
+    for _ in range(2):
+        ledger.note_pruned([entry])
+    assert ledger.chain().length == 3
+    with pytest.raises(LedgerError, match="was pruned"):
+        require_first_release(ledger, RELEASE, STUDY)
+    with pytest.raises(LedgerError, match="was pruned"):
+        record_release(ledger, RELEASE, naming(entry))
+
+
+@pytest.mark.parametrize("has_digests", [False, True])
+def test_lost_release_is_not_recomputed_if_it_may_have_been_uploaded(state, ledger, has_digests):
+    entry = ledger.charge(BUDGET, spend(model=MODEL if has_digests else None))
+    if has_digests:
+        require_first_release(ledger, RELEASE, STUDY)  # an attempt that ended before its upload
+        record_release(ledger, RELEASE, naming(entry))
+    with pytest.raises(LedgerError, match="is lost"):
+        require_first_release(ledger, RELEASE, STUDY)
+    state.create(str(RELEASE), naming(entry))
+    require_first_release(ledger, RELEASE, STUDY)
+
+
+def test_only_a_restored_charge_replaces_a_lost_one(state, ledger):
+    ledger.restore(spend(0))
+    state.create(str(RELEASE), naming(LOST))
+    check_releases(state)
+    ledger.charge(BUDGET, spend(1))
+    state.create(str(keys.Release("orchard", 1)), naming(LOST))
+    with pytest.raises(LedgerError, match="missing from the privacy ledger"):
+        check_releases(state)
+
+
+def test_open_metrics_are_noted_before_their_upload(state):
+    settings = federation_settings(privacy=PRIVACY, metrics={"share": "open"})
+    client = client_settings("alder", settings)
+    Ledger(state, client.dataset).open("example", "add-or-remove", bytes(32))
+    account = RoundAccount(client, state, settings, 0, mechanism_of(settings, "alder"))
+    account.record_release(RELEASE, naming(account.charge(MODEL), metrics="{}"))
+    assert list_open_metrics(state, account.chain()) == ["orchard"]  # the state has no copy of the release
