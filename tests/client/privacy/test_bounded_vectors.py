@@ -162,6 +162,17 @@ def test_scores_of_too_many_examples_are_projected():
     assert np.linalg.norm(total) < 7 * (1 - 2**-40)
 
 
+def test_scores_are_truncated_so_that_their_sum_is_exact():
+    total = sum_cedars_scores([[0.5 + 2**-25, 3 * 2**-25]])
+    assert_close(total, [0.5, 2**-24])
+
+
+def test_margin_of_the_scores_covers_the_projection_of_all_declared_examples():
+    cells = count_score_cells(federation_settings())
+    margin = 1 - sum_cedars_scores([[1.0, 0.0]])[0]
+    assert margin == pytest.approx(rounding_margin(16, (cells + 8) * 7), rel=0, abs=2 * 2**-52)
+
+
 def test_scores_are_sampled_like_a_training_round():
     total = sum_cedars_scores([[1.0, 0.0], [0.0, 1.0]], 0.5, lambda count: np.resize([0.7, 0.3], count))
     assert_close(total, [0, 1])

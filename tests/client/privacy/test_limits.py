@@ -55,6 +55,11 @@ def test_zero_update_has_the_norm_zero():
     assert clip_l2({"weight": np.zeros(2)}, 0.5).norm == 0
 
 
+def test_clipped_update_keeps_a_margin_for_rounding():
+    clipped = clip_l2({"weight": np.array([0.0, -5.0])}, 2.0)
+    assert clipped.tensors["weight"].tolist() == [0, -2 * (1 - 2**-40)]
+
+
 def test_noise_is_shared_by_at_least_one_site():
     with pytest.raises(ValueError, match="shared_by"):
         GaussianRelease(1.0, shared_by=0)

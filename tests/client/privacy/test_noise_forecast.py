@@ -120,6 +120,18 @@ def test_dp_sgd_is_warned_from_its_settings():
     assert "Train fewer weights" in str(notice)
 
 
+def test_only_the_warning_of_dp_sgd_needs_dp_accounting(monkeypatch):
+    monkeypatch.setattr("fedbucket.client.privacy.noise_level.find_spec", lambda name: None)
+    assert list_noise_warnings(make_settings(DP_SGD), dimension=10**6) == []
+    (notice,) = list_noise_warnings(make_settings(EXAMPLE_DP), dimension=10**6)
+    assert "Nothing will be learned" in str(notice)
+
+
+def test_dp_sgd_has_a_forecast_for_a_single_site():
+    step_noise = find_step_noise(make_settings(DP_SGD, clients=["alder"], round={"quorum": 1}))
+    assert step_noise.sd == pytest.approx(2.0 * MULTIPLIER / 100)
+
+
 def test_drift_of_dp_sgd_counts_all_steps_and_the_momentum():
     step_noise = find_step_noise(make_settings(DP_SGD, train={"local_epochs": 9, "momentum": 0.75}))
     assert step_noise.drift == pytest.approx(0.1 * 4 * step_noise.sd * math.sqrt(9 * ROUNDS))

@@ -12,8 +12,9 @@ import pytest
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
 from fedbucket.client.privacy.mechanisms import Mechanism, mechanism_of
 from fedbucket.client.privacy.noise_level import estimate_noise_level
-from fedbucket.protocol.errors import PrivacyError
+from fedbucket.protocol.errors import PrivacyError, SettingsError
 from tests.support.data.tables import PRIVACY, table_settings
+from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE, federation_settings
 
 DP_SGD = {"mechanism": "dp-sgd", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 2.0, "sampling_probability": 1.0}
@@ -51,6 +52,14 @@ def test_largest_sites_gradients_must_fit_the_lattice():
 def test_update_must_fit_the_lattice_of_a_sites_own_noise():
     mechanism = make_mechanism(PRIVATE)  # the norm 1, and the sd 2z/√4
     assert_limit_lies_between(*(replace(mechanism, event=GaussianRelease(z, 4)) for z in (2**-30.9, 2**-31.1)))
+
+
+def test_step_of_the_masked_words_must_suit_the_noise():
+    settings = masked_settings(privacy=PRIVACY)
+    # Copying skips the validation, which refuses this step too.
+    coarse = settings.secure_aggregation.model_copy(update={"lattice": 0})
+    with pytest.raises(SettingsError, match=r"secure_aggregation\.lattice"):
+        mechanism_of(settings.model_copy(update={"secure_aggregation": coarse}), "alder")
 
 
 def test_noise_of_a_metric_must_suit_the_largest_count():
