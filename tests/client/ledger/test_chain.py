@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedbucket.client.ledger.chain import PrunedReleases, Released, UnmaskedCohort, read_chain
+from fedbucket.client.ledger.chain import PrunedReleases, Released, SampledCharge, UnmaskedCohort, read_chain
 from fedbucket.client.ledger.charges import Spending
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.accounting import GaussianRelease
@@ -68,6 +68,13 @@ def test_pruning_of_an_unknown_charge_is_refused(ledger):
 def test_second_cohort_of_a_round_is_refused(ledger):
     with pytest.raises(LedgerError, match="one cohort per round"):
         read_with_appended(ledger, UnmaskedCohort, settings_sha256=STUDY, round=0, cohort_sha256=OTHER)
+
+
+@pytest.mark.parametrize("probability", [0.0, 1.001])
+def test_stored_sampling_probability_is_a_probability(probability):
+    assert SampledCharge(sampling_probability=1.0, noise_multiplier=1.0, steps=1).sampling_probability == 1
+    with pytest.raises(ValueError, match="sampling_probability"):
+        SampledCharge(sampling_probability=probability, noise_multiplier=1.0, steps=1)
 
 
 def test_stored_entries_give_the_chain_without_a_store(ledger):

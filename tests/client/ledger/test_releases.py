@@ -5,7 +5,6 @@ import pytest
 from fedbucket.client.ledger.charges import Spending
 from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.ledger import ENTRY, Ledger
-from fedbucket.client.ledger.open_metrics import list_open_metrics
 from fedbucket.client.ledger.releases import (
     check_releases,
     check_uploads,
@@ -14,15 +13,11 @@ from fedbucket.client.ledger.releases import (
     record_release,
     require_first_release,
 )
-from fedbucket.client.ledger.round_account import RoundAccount
 from fedbucket.client.privacy.accounting import GaussianRelease
-from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.settings import Budget
 from fedbucket.protocol.weights import layout
-from tests.support.data.tables import PRIVACY
-from tests.support.settings import client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, Clock
 
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=50.0, delta=1e-5)
@@ -149,10 +144,8 @@ def test_only_a_restored_charge_replaces_a_lost_one(state, ledger):
         check_releases(state)
 
 
-def test_open_metrics_are_noted_before_their_upload(state):
-    settings = federation_settings(privacy=PRIVACY, metrics={"share": "open"})
-    client = client_settings("alder", settings)
-    Ledger(state, client.dataset).open("example", "add-or-remove", bytes(32))
-    account = RoundAccount(client, state, settings, 0, mechanism_of(settings, "alder"))
-    account.record_release(RELEASE, naming(account.charge(MODEL), metrics="{}"))
-    assert list_open_metrics(state, account.chain()) == ["orchard"]  # the state has no copy of the release
+def test_each_study_of_a_consortium_has_its_own_newest_release(state, ledger):
+    state.create(str(keys.Release("cardio.first", 0)), naming(LOST))
+    state.create(str(keys.Release("cardio.second", 0)), naming(ledger.charge(BUDGET, spend())))
+    with pytest.raises(LedgerError, match="missing from the privacy ledger"):
+        check_releases(state)
