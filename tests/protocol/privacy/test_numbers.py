@@ -65,6 +65,10 @@ def test_curve_is_exact_in_the_far_tail(mu, epsilon):
     assert gaussian_delta(mu, epsilon) == pytest.approx(exact_delta(mu, epsilon), rel=2e-11, abs=0)
 
 
+def test_delta_is_zero_where_rounding_hides_it():
+    assert gaussian_delta(1e-20, 0.0) == 0
+
+
 @pytest.mark.parametrize(("epsilon", "delta"), [(0.001, 0.9), (1.0, 0.5), (1.0, 1e-200), (1000.0, 1e-200)])
 def test_calibration_holds_for_an_extreme_delta(epsilon, delta):
     mu = gaussian_mu(epsilon, delta)
