@@ -31,7 +31,7 @@ def ledger():
 
 
 def read_with_appended(ledger, kind, **fields):
-    """Store a correctly linked entry without the ledger's checks, and read the ledger anew."""
+    """Store a correctly linked entry without the ledger's checks, and read the ledger again."""
     chain = ledger.chain()
     entry = kind(previous=chain.last, **fields)
     ledger.state.create(str(keys.LedgerEntry("data", chain.length)), entry.to_bytes())

@@ -25,7 +25,6 @@ from fedbucket.protocol.weights import layout
 from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
 from tests.support.federations.masked import masked_settings
 from tests.support.settings import federation_settings
-from tests.support.stores.buckets import Bucket, Clock
 
 DELTA = 1e-5
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=50.0, delta=DELTA)
@@ -57,18 +56,6 @@ def remove_matching(state, part):
     for info in list(state.list("")):
         if part in info.key:
             state.remove(info.key)
-
-
-@pytest.fixture
-def state():
-    return Bucket(Clock())
-
-
-@pytest.fixture
-def ledger(state):
-    ledger = Ledger(state, "data")
-    ledger.open("example", "add-or-remove", bytes(32))
-    return ledger
 
 
 @pytest.mark.parametrize("evidence", ["note", "settings", None])

@@ -39,18 +39,6 @@ def upload(parent, round_, data):
     parent.create(f"{keys.updates('orchard', 'alder')}{round_:06}.safetensors", data)
 
 
-@pytest.fixture
-def state():
-    return Bucket(Clock())
-
-
-@pytest.fixture
-def ledger(state):
-    ledger = Ledger(state, "data")
-    ledger.open("example", "add-or-remove", bytes(32))
-    return ledger
-
-
 def test_newest_readable_release_of_each_federation_is_listed(state):
     expected = [str(keys.Release("apiary", 0)), str(keys.Release("orchard", 1))]
     for key in [str(RELEASE), *expected]:

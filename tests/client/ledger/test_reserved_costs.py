@@ -25,7 +25,6 @@ from fedbucket.protocol.settings import Budget
 from tests.support.data.tables import PRIVACY, table_settings
 from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE, client_settings, federation_settings
-from tests.support.stores.buckets import Bucket, Clock
 
 DELTA = 1e-5
 
@@ -49,13 +48,6 @@ def spend(study, round_, share, **fields):
 
 def list_reserved(ledger):
     return [(charge.federation, charge.round) for charge in ledger.chain().reserved_charges()]
-
-
-@pytest.fixture
-def ledger():
-    ledger = Ledger(Bucket(Clock()), "data")
-    ledger.open("example", "add-or-remove", bytes(32))
-    return ledger
 
 
 @pytest.mark.parametrize(
