@@ -89,7 +89,6 @@ def calibrate(
         ValueError: a parameter is out of its range or not finite.
     """
     debiased_sd = require_positive("noise_multiplier", noise_multiplier) * require_positive("sensitivity", sensitivity)
-    _require_valid_exponent(theta, time)
     return OrnsteinUhlenbeck(theta, time, debiased_sd / _debiased_sd_per_sigma(theta, time))
 
 
