@@ -15,7 +15,7 @@ from fedbucket.client.ledger.forecast import describe_shortfall, forecast
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.ledger.round_account import spending_of
 from fedbucket.client.ledger.shares import share_of_epsilon, share_of_events
-from fedbucket.client.ledger.totals import compose_costs
+from fedbucket.client.ledger.totals import NO_COST, compose_costs, count_events
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps, epsilon
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.protocol import keys
@@ -63,6 +63,12 @@ def test_costlier_of_training_and_evaluation_counts(ledger, training, evaluation
     both = chain.costs[digest("first")].with_both_totals()
     assert both.training.mu_squared == pytest.approx(sum(training + evaluation))
     assert compose_costs([both], DELTA) == pytest.approx(epsilon_of(sum(training + evaluation)))
+
+
+def test_training_counts_if_both_cost_the_same():
+    training = GaussianRelease(2.0)
+    cost = NO_COST.plus([training], held_out=False).plus([GaussianRelease(4.0)] * 4, held_out=True)
+    assert count_events([cost]) == [(training, 1)]
 
 
 def test_reservation_keeps_its_budget_until_it_ends(ledger):

@@ -137,6 +137,7 @@ def test_slots_hold_the_rows_whose_draw_is_below_the_share():
 
 def test_rounding_margin_covers_sums_and_norms():
     assert rounding_margin(992, 5000) == 2**-40 + (1000**2 + 5000) * 2**-52
+    assert rounding_margin(992, 2**51 - 2**12 - 1000**2) == 0.5
     assert rounding_margin(47_000_000, 1) < 0.5
     with pytest.raises(ValueError, match="47 million"):
         rounding_margin(48_000_000, 1)

@@ -115,6 +115,17 @@ def test_tolerance_must_exceed_the_change_by_noise():
         require_reachable_tolerance(make_settings(DP_SGD, stop={"tolerance": 1.0}), model)
 
 
+def test_tolerance_may_equal_the_change_by_noise():
+    level = estimate_noise_level(make_settings(EXAMPLE_DP), dimension=2)
+    least_change = level.noise / (ROUNDS * (level.signal + level.noise))
+    model = {"weight": np.zeros(2)}
+    require_reachable_tolerance(make_settings(EXAMPLE_DP, stop={"tolerance": least_change}), model)
+    with pytest.raises(SettingsError, match="noise alone"):
+        require_reachable_tolerance(
+            make_settings(EXAMPLE_DP, stop={"tolerance": math.nextafter(least_change, 0)}), model
+        )
+
+
 def test_dp_sgd_is_warned_from_its_settings():
     (notice,) = list_noise_warnings(make_settings(DP_SGD), dimension=10**6)
     assert "Train fewer weights" in str(notice)

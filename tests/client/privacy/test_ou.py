@@ -199,6 +199,7 @@ def test_calibration_refuses_a_bad_value_by_its_name(name, value):
 
 def test_vanishing_contraction_is_refused():
     """The debiased variance contains e^(2θt), and e^800 overflows a float64."""
+    assert math.isfinite(OrnsteinUhlenbeck(theta=1.0, time=350.0, sigma=1.0).debiased_sd)
     with pytest.raises(ValueError, match="theta and time"):
         OrnsteinUhlenbeck(theta=1.0, time=400.0, sigma=1.0)
 

@@ -11,6 +11,7 @@ import pytest
 
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
 from fedbucket.client.privacy.mechanisms import Mechanism, mechanism_of
+from fedbucket.client.privacy.noise import LARGEST_NORMAL
 from fedbucket.client.privacy.noise_level import estimate_noise_level
 from fedbucket.protocol.errors import PrivacyError, SettingsError
 from tests.support.data.tables import PRIVACY, table_settings
@@ -75,6 +76,23 @@ def test_noised_update_must_fit_the_smallest_dtype():
     make_mechanism(privacy | {"clip_norm": 0.999 * largest_clip_norm}).refuse_impossible_release(model)
     with pytest.raises(PrivacyError, match="limit of the weights' dtype"):
         make_mechanism(privacy | {"clip_norm": 1.001 * largest_clip_norm}).refuse_impossible_release(model)
+
+
+def test_largest_release_must_stay_below_the_limit():
+    mechanism = make_mechanism(PRIVATE | {"debias": "exact"})
+    largest_release = mechanism.update_bound + LARGEST_NORMAL * mechanism.noise_sd(1)
+    mechanism.check(dimension=1, largest=math.nextafter(largest_release, math.inf))
+    with pytest.raises(ValueError, match="limit of the weights' dtype"):
+        mechanism.check(dimension=1, largest=largest_release)
+
+
+def test_settings_alone_need_only_suit_a_single_weight():
+    settings = federation_settings(privacy=PRIVACY)
+    # Copying skips the validation, which would run the accountant.
+    privacy = settings.privacy.model_copy(update={"sampling_probability": 0.25, "noise_multiplier": 2**28.9})
+    mechanism = mechanism_of(settings.model_copy(update={"privacy": privacy}), "alder")
+    with pytest.raises(PrivacyError, match="noise_multiplier and dimension"):
+        mechanism.refuse_impossible_release({"weight": np.zeros(2)})
 
 
 def test_statistics_count_as_weights_only_with_self_tuning():
