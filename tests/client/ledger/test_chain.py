@@ -5,7 +5,7 @@ import pytest
 from fedbucket.client.ledger.chain import PrunedReleases, Released, SampledCharge, UnmaskedCohort, read_chain
 from fedbucket.client.ledger.charges import Spending
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.client.privacy.accounting import GaussianRelease
+from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.settings import Budget
@@ -75,6 +75,15 @@ def test_stored_sampling_probability_is_a_probability(probability):
     assert SampledCharge(sampling_probability=1.0, noise_multiplier=1.0, steps=1).sampling_probability == 1
     with pytest.raises(ValueError, match="sampling_probability"):
         SampledCharge(sampling_probability=probability, noise_multiplier=1.0, steps=1)
+
+
+@pytest.mark.parametrize("event", [GaussianRelease(5.0), SampledSteps(0.5, 8.0, 1)])
+def test_new_charge_leaves_the_costs_of_an_earlier_chain(ledger, event):
+    """Threads can extend the same cached chain, and would otherwise count a charge twice."""
+    earlier = ledger.chain()
+    costs = earlier.costs.copy()
+    ledger.charge(BUDGET, Spending("orchard", STUDY, 2, "test", (event,)))
+    assert earlier.costs == costs
 
 
 def test_stored_entries_give_the_chain_without_a_store(ledger):

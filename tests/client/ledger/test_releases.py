@@ -1,5 +1,7 @@
 """A release or an upload names its charge, and so proves which entries the ledger must have."""
 
+from dataclasses import replace
+
 import pytest
 
 from fedbucket.client.ledger.charges import Spending
@@ -73,7 +75,8 @@ def test_newest_upload_is_found_from_any_later_round(last_closed):
 
 def test_release_must_name_the_charge_of_its_own_round(ledger):
     other_round = ledger.charge(BUDGET, spend(1))
-    for data in (naming(other_round), naming(LOST), layout.dump({}, {})):
+    other_study = ledger.charge(BUDGET, replace(spend(), federation="meadow", settings_sha256="b" * 64))
+    for data in (naming(other_round), naming(other_study), naming(LOST), layout.dump({}, {})):
         with pytest.raises(LedgerError, match="did not charge that round"):
             record_release(ledger, RELEASE, data)
     with pytest.raises(LedgerError, match="is damaged"):

@@ -87,6 +87,20 @@ def test_reservation_keeps_its_budget_until_it_ends(ledger):
     ledger.charge(BUDGET, spend("second", 0, 0.8))
 
 
+def test_reservation_needs_room_beside_earlier_charges(ledger):
+    ledger.charge(BUDGET, spend("first", 0, 0.6))
+    with pytest.raises(BudgetExceeded):
+        ledger.reserve(BUDGET, [spend("second", 0, 0.41)])
+    ledger.reserve(BUDGET, [spend("second", 0, 0.4)])
+
+
+def test_reservation_keeps_only_the_costlier_of_training_and_evaluation(ledger):
+    ledger.reserve(BUDGET, [spend("first", 0, 0.6), spend("first", 1, 0.3, held_out=True)])
+    with pytest.raises(BudgetExceeded, match="reserved for first"):
+        ledger.charge(BUDGET, spend("second", 0, 0.41))
+    ledger.charge(BUDGET, spend("second", 0, 0.4))
+
+
 def test_only_rounds_after_the_last_charge_stay_reserved(ledger):
     shares = [0.1, 0.1, 0.1, 0.2, 0.2]
     ledger.reserve(BUDGET, [spend("first", round_, share) for round_, share in enumerate(shares)])

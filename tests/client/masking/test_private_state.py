@@ -40,6 +40,14 @@ def test_record_blocks_a_second_cohort_if_the_ledger_entry_is_lost():
         ask(federation, federation.client("alder"), members=request(federation, "alder").members[:4])
 
 
+def test_ledger_blocks_a_cohort_with_another_model_if_the_record_is_lost():
+    federation = start_unmasking()
+    ask(federation, federation.client("alder"))
+    federation.states["alder"].remove(RECORD)
+    with pytest.raises(SecondCohort, match="the privacy ledger records"):
+        ask(federation, federation.client("alder"), model_sha256="0" * 64)
+
+
 def test_running_client_notices_a_lost_ledger():
     federation = start_unmasking()
     client = federation.client("alder")

@@ -6,16 +6,18 @@ from random import Random
 import numpy as np
 import pytest
 
+from fedbucket.client import threads
 from fedbucket.client.masking.answer import answer_for, check_cohort
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.private_key import public_line
-from fedbucket.client.masking.upload import masked_file
+from fedbucket.client.masking.upload import deal_shares, masked_file
 from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import ConsentRefused, TaskError
 from fedbucket.protocol.kinds import planned_round
 from fedbucket.protocol.masking.binding import Binding
 from fedbucket.protocol.masking.numbers import fixed_point_of, sum_fixed_point
+from fedbucket.protocol.masking.shamir import combine
 from fedbucket.protocol.masking.streams import OWN, add_mask
 from fedbucket.protocol.records import Dealt, UnmaskRequest
 from fedbucket.protocol.sums import SUM
@@ -73,6 +75,14 @@ def test_words_are_the_nearest_steps_of_the_weighted_difference(sections, weight
     np.testing.assert_array_equal(sum_without_masks(settings, difference, model), np.rint(steps))
 
 
+def test_each_span_continues_the_masks(monkeypatch):
+    """If the masks started again in every span, the difference between two spans would be unmasked."""
+    in_one_span = masked_file(make_party(), bytes, {}, MODEL, {})
+    monkeypatch.setattr(threads, "SPAN_ELEMENTS", 3)
+    in_two_spans = masked_file(make_party(), bytes, {}, MODEL, {})
+    np.testing.assert_array_equal(layout.load(in_two_spans)["masked"], layout.load(in_one_span)["masked"])
+
+
 def test_table_sum_is_not_weighted():
     settings = table_settings(FIVE_CLIENTS, quorum=4, masked=True)
     planned = planned_round(settings, 0)
@@ -94,6 +104,14 @@ def test_value_at_the_limit_of_the_sum_is_refused(sign):
     limit = 2.0**62 / len(COHORT) * fixed_point_of(settings).step
     with pytest.raises(TaskError, match="too large"):
         masked_file(make_party(settings=settings), bytes, {"weight": np.array([0, 0, 0, sign * limit])}, MODEL, {})
+
+
+def test_secret_needs_exactly_the_threshold_of_shares():
+    settings = masked_settings(quorum=5, secure_aggregation={"threshold": 4})
+    rows, _ = deal_shares(make_party(settings=settings), [12345], Random(0).randbytes)
+    shares = list(enumerate(map(int.from_bytes, rows), start=1))
+    assert combine(dict(shares[:4])) == 12345
+    assert combine(dict(shares[:3])) != 12345
 
 
 def test_place_of_the_pair_with_itself_holds_zeros():

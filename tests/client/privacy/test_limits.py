@@ -21,6 +21,7 @@ from fedbucket.protocol.masking.numbers import masked_bound
 from fedbucket.protocol.privacy.sampled_loss import choose_coarse_interval, pld_epsilon
 from tests.support.data.tables import PRIVACY, table_settings
 from tests.support.federations.masked import masked_settings
+from tests.support.settings import PRIVATE
 
 DELTA = 1e-5
 DP_SGD = {"mechanism": "dp-sgd", "epsilon": 4.0, "delta": DELTA, "clip_norm": 2.0, "sampling_probability": 1.0}
@@ -36,6 +37,13 @@ def test_repeated_events_are_counted():
 def test_nearly_noiseless_release_is_composed_with_half_of_delta():
     expected = get_epsilon_gaussian(1 / 10.1, DELTA / 2) + pld_epsilon(0.0, ((0.5, 8.0, 2),), DELTA / 2)
     assert epsilon([GaussianRelease(1 / 10.1), SampledSteps(0.5, 8.0, 2)], DELTA) == pytest.approx(expected)
+
+
+def test_release_at_the_largest_mu_is_composed_with_all_of_delta():
+    repeated = [(GaussianRelease(1 / 10), 1), (SampledSteps(0.5, 0.2, 1), 1)]
+    steps = ((0.5, 0.2, 1),)
+    expected = pld_epsilon(10.0, steps, DELTA, choose_coarse_interval(10.0, steps))
+    assert epsilon_of_repeated(repeated, DELTA, is_coarse=True) == expected
 
 
 def test_failed_masks_leave_one_share_of_the_noise():
@@ -117,6 +125,20 @@ def test_share_of_a_weighted_update_has_its_part_of_the_noise():
     assert mechanism.noise_sd(2) == pytest.approx(sd / 50)
 
 
+def test_share_is_clipped_if_the_unit_is_a_client():
+    settings = masked_settings(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
+    released, _ = mechanism_of(settings, "birch").release_share({"weight": np.array([30.0, -40.0])}, np.zeros)
+    assert released["weight"] == pytest.approx([0.6, -0.8])
+
+
+def test_sampled_round_shares_its_noise_among_the_honest_sites():
+    settings = masked_settings(privacy=PRIVACY)
+    # Copying skips the validation, which would run the accountant.
+    privacy = settings.privacy.model_copy(update={"sampling_probability": 0.25, "noise_multiplier": 3.0})
+    mechanism = mechanism_of(settings.model_copy(update={"privacy": privacy}), "birch")
+    assert mechanism.events == (SampledSteps(0.25, 3.0, 1, shared_by=HONEST),)
+
+
 @pytest.mark.parametrize(("is_masked", "shared_by"), [(True, HONEST), (False, 1)])
 def test_table_sum_has_the_noise_of_its_share_of_the_budget(is_masked, shared_by):
     mechanism = mechanism_of(table_settings("abcde", quorum=4, masked=is_masked), "a")
@@ -124,6 +146,13 @@ def test_table_sum_has_the_noise_of_its_share_of_the_budget(is_masked, shared_by
     sd = SIGMA / math.sqrt(statement["share"] * shared_by)
     assert released["sum"] == pytest.approx([sd, sd + 5], rel=1e-5)
     assert 1 + 1e-10 < statement["noise_multiplier"] * math.sqrt(statement["share"]) / SIGMA < 1 + 1e-8
+
+
+def test_noise_of_a_table_sum_allows_for_rounding_every_element():
+    mechanism = mechanism_of(table_settings("abcde", quorum=4, masked=True), "a")
+    multiplier = mechanism.event.own_multiplier
+    padded = padded_sensitivity(mechanism.sensitivity, multiplier, mechanism.planned.size)
+    assert mechanism.noise_sd(1) == pytest.approx(multiplier * padded, rel=1e-12)
 
 
 def test_dp_sgd_spreads_its_budget_over_all_steps():

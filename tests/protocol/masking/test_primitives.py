@@ -1,4 +1,4 @@
-"""Masks and the keys of sealed shares match references that are written from docs/specification/format.md."""
+"""Masks, keys and digests match references that are written from docs/specification/format.md."""
 
 import hashlib
 import hmac
@@ -8,7 +8,9 @@ import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.masking.cohorts import cohort_sha256
 from fedbucket.protocol.masking.streams import PAIR, add_mask
+from fedbucket.protocol.records import Dealt
 
 SECRET = 2**247 + 12345
 
@@ -41,3 +43,11 @@ def test_info_of_sealed_shares_has_the_documented_fields():
     key = hmac.digest(extracted, key_info + b"\x01", "sha256")
     expected = hashlib.sha256(join_fields(key, settings, round_, model, b"birch", b"alder", body)).digest()
     assert Binding(settings.hex(), 7, model.hex()).seal_info(shared, "birch", "alder", body.hex()) == expected
+
+
+def test_digest_of_a_cohort_has_the_documented_lines():
+    model, alder_body, birch_body = (digit * 64 for digit in "012")
+    alder = Dealt.model_construct(client="alder", body_sha256=alder_body)
+    birch = Dealt.model_construct(client="birch", body_sha256=birch_body)
+    lines = f"{model}\nalder {alder_body}\nbirch {birch_body}"
+    assert cohort_sha256(model, [alder, birch]) == hashlib.sha256(lines.encode()).hexdigest()

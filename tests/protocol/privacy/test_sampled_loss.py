@@ -105,9 +105,9 @@ def test_search_gives_up_above_a_million(monkeypatch):
 
 
 def test_shared_cache_answers_only_the_same_complete_query(tmp_path):
-    def compute(steps):
+    def compute(steps, mu=0.0, delta=DELTA, interval=0.01):
         pld_epsilon.cache_clear()
-        return pld_epsilon(0.0, ((0.5, 4.0, steps),), DELTA, 0.01)
+        return pld_epsilon(mu, ((0.5, 4.0, steps),), delta, interval)
 
     expected = {steps: compute(steps) for steps in (1, 2)}
     file = tmp_path / "accounting.txt"
@@ -120,6 +120,9 @@ def test_shared_cache_answers_only_the_same_complete_query(tmp_path):
         file.write_text(f"{query}\t7.5\n")
         assert compute(1) == 7.5
         assert compute(2) == expected[2]
+        assert compute(1, mu=0.5) != 7.5
+        assert compute(1, delta=1e-6) != 7.5
+        assert compute(1, interval=0.02) != 7.5
         file.write_text(f"{query}\t7.5")  # another process is still writing
         assert compute(1) == expected[1]
     finally:
