@@ -12,6 +12,12 @@ from tests.support.stores.buckets import Bucket, Clock
 from tests.support.stores.watched import Crash, CrashingStore, Unavailable
 
 
+@pytest.fixture(autouse=True)
+def _own_scratch(tmp_path_factory, monkeypatch):
+    """Another process with the same scratch folder could still be deleting a staged copy when `fetch` returns."""
+    monkeypatch.setenv("FEDBUCKET_SCRATCH", str(tmp_path_factory.mktemp("scratch")))
+
+
 @pytest.fixture
 def bucket() -> Bucket:
     return Bucket(Clock())
