@@ -7,13 +7,19 @@ from dp_accounting import get_sigma_gaussian
 from mpmath import mp
 
 from fedbucket.protocol.privacy import checks
-from fedbucket.protocol.privacy.guarantee import gaussian_delta, gaussian_epsilon, gaussian_mu
+from fedbucket.protocol.privacy.guarantee import gaussian_delta, gaussian_epsilon, gaussian_mu, release_multiplier
 from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.privacy.rounding import format_spent, round_epsilon
-from fedbucket.protocol.privacy.sensitivity import softmax_sensitivity
+from fedbucket.protocol.privacy.sensitivity import (
+    example_sensitivity,
+    one_step_sensitivity,
+    output_perturbation_sensitivity,
+    softmax_sensitivity,
+)
 from tests.support.settings import PRIVATE, federation_settings
 
 TINY = math.ulp(0.0)
+STEP = {"learning_rate": 0.1, "declared_examples": 9, "adjacency": "replace-one"}
 
 
 @mp.workdps(60)
@@ -38,6 +44,24 @@ def test_check_accepts_exactly_its_range(require, valid, invalid):
     for value in [*invalid, math.inf, math.nan, True, "1", None]:
         with pytest.raises(ValueError, match="size: expected"):
             require("size", value)
+
+
+@pytest.mark.parametrize("invalid", [-1, math.nan, "1"])
+@pytest.mark.parametrize(
+    ("function", "arguments"),
+    [
+        (gaussian_delta, {"mu": 1.0, "epsilon": 1.0}),
+        (release_multiplier, {"mu": 1.0, "rounds": 1}),
+        (example_sensitivity, {"clip_norm": 1.0, "adjacency": "replace-one"}),
+        (one_step_sensitivity, STEP | {"clip_norm": 1.0}),
+        (output_perturbation_sensitivity, STEP | {"lipschitz": 1.0, "smoothness": 1.0, "steps": 1}),
+    ],
+)
+def test_each_invalid_argument_is_refused_by_its_name(function, arguments, invalid):
+    assert function(**arguments) > 0
+    for name in arguments:
+        with pytest.raises(ValueError, match=f"{name}: expected"):
+            function(**arguments | {name: invalid})
 
 
 @pytest.mark.parametrize(
@@ -69,7 +93,9 @@ def test_delta_is_zero_where_rounding_hides_it():
     assert gaussian_delta(1e-20, 0.0) == 0
 
 
-@pytest.mark.parametrize(("epsilon", "delta"), [(0.001, 0.9), (1.0, 0.5), (1.0, 1e-200), (1000.0, 1e-200)])
+@pytest.mark.parametrize(
+    ("epsilon", "delta"), [(0.001, 0.9), (0.001, 0.99), (1.0, 0.9), (1.0, 0.5), (1.0, 1e-200), (1000.0, 1e-200)]
+)
 def test_calibration_holds_for_an_extreme_delta(epsilon, delta):
     mu = gaussian_mu(epsilon, delta)
     assert exact_delta(mu, epsilon) == pytest.approx(delta, rel=1e-9, abs=0)

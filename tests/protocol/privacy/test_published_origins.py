@@ -12,6 +12,7 @@ from fedbucket.protocol.privacy.earlier_training import (
     warn_of_continued_training,
     warn_of_earlier_training,
 )
+from fedbucket.protocol.privacy.statement import Statement
 from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.data.tables import table_settings
 from tests.support.settings import PRIVATE, federation_settings
@@ -33,6 +34,18 @@ def test_warning_follows_the_stored_origin(store, stored, fact):
     notices = warn_of_continued_training(store, federation_settings(privacy=PRIVATE))
     assert [notice.code for notice in notices] == (["unknown-origin"] if fact else [])
     assert all(fact in str(notice) for notice in notices)
+
+
+def test_consortium_study_without_an_origin_is_not_trusted(store):
+    study = {"purpose": "A test.", "members_sha256": "0" * 64, "task_sha256": "0" * 64}
+    settings = federation_settings(name="cardio.old", inboxes=False, study=study, privacy=PRIVATE)
+    (notice,) = warn_of_continued_training(store, settings)
+    assert "not recorded" in str(notice)
+
+
+def test_earlier_training_comes_first_among_the_exceptions():
+    statement = EarlierTraining(studies=("old",)).qualify(Statement("ε = 1", (("Timing", ""),)))
+    assert list(dict(statement.outside)) == ["What the initial weights had learned", "Timing"]
 
 
 @pytest.mark.parametrize("make_settings", [federation_settings, table_settings])

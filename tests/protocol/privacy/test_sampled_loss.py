@@ -75,15 +75,15 @@ def test_sampled_calibration_ends_just_within_its_budget():
     assert pld_epsilon(0.0, ((0.5, multiplier / 1.0011, 10),), DELTA) > 0.5
 
 
-def calibrate_against(monkeypatch, needed):
+def calibrate_against(monkeypatch, needed, epsilon=1.0, rate=0.1):
     """Calibrate with an accountant that needs this multiplier, or 2 % more on the coarsest grid."""
 
     def fake_epsilon(mu, sampled, delta, interval):
         ((_, multiplier, _),) = sampled
-        return mu + needed / multiplier * (1 + 20 * (interval or 0))
+        return mu + epsilon * needed / multiplier * (1 + 20 * (interval or 0))
 
     monkeypatch.setattr(sampled_loss, "pld_epsilon", fake_epsilon)
-    return calibrate_sampled(1.0, DELTA, 0.1, 100)
+    return calibrate_sampled(epsilon, DELTA, rate, 100)
 
 
 @pytest.mark.parametrize("needed", [0.01, 0.2, 0.21, 1.0, 3.7, 4.0, 55.0, 9e5])
@@ -97,6 +97,12 @@ def test_search_ends_at_the_multipliers_of_earlier_versions(monkeypatch):
     assert calibrate_sampled(0.5, DELTA, 0.5, 10) == pytest.approx(11.389769300255058, rel=1e-11)
     assert calibrate_against(monkeypatch, 1.0) == pytest.approx(1.0005121428004125, rel=1e-11)
     assert calibrate_against(monkeypatch, 55.0) == pytest.approx(55.00390837738079, rel=1e-11)
+    assert calibrate_against(monkeypatch, 0.21) == pytest.approx(0.2100824572675483, rel=1e-11)
+    assert calibrate_against(monkeypatch, 9e5, epsilon=1e4) == pytest.approx(900846.5045280543, rel=1e-11)
+
+
+def test_tiny_samples_still_get_the_smallest_multiplier(monkeypatch):
+    assert calibrate_against(monkeypatch, 0.01, rate=1e-9) == 0.2
 
 
 def test_search_gives_up_above_a_million(monkeypatch):

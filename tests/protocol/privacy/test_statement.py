@@ -20,6 +20,16 @@ NO_DP = {"mechanism": "none"}
 DP_SGD = {"mechanism": "dp-sgd", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0, "sampling_probability": 0.25}
 MU = 1 / get_sigma_gaussian(4.0, 1e-5)  # of `PRIVACY`
 SECRET = {"holdout": "secret"}
+LABEL = {"kind": "category", "levels": ["no", "yes"]}
+ENCODER = {
+    "column": "note",
+    "reads": "text",
+    "name": "/encoder",
+    "width": 8,
+    "size": 16,
+    "pooling": "mean",
+    "sha256": dict.fromkeys(["config.json", "model.safetensors", "tokenizer.json"], "0" * 64),
+}
 
 
 def epsilon_of(mu_squared):
@@ -100,6 +110,7 @@ def test_exceptions_of_a_trained_model(sections, subjects):
     [
         ({}, ["file format", "Several rows"]),
         (SECRET, ["Rows corrected", "file format", "Several rows"]),
+        (SECRET | {"model": "encoder", "columns": {"y": LABEL}, "encoder": ENCODER}, ["Inputs", "file format", "rows"]),
         ({"holdout": "inputs"}, ["Inputs corrected", "file format", "Several rows"]),
         ({"version": 1}, ["Cells corrected", "file format", "Several rows"]),
         ({"model": "statistics"}, ["A file that changes", "file format", "Several rows"]),
