@@ -90,6 +90,13 @@ def test_agreement_without_a_key_is_refused(tmp_path):
         read_key(agreement, tmp_path, {})
 
 
+def test_binary_file_is_refused_as_a_key(tmp_path):
+    (agreement,) = client_settings("alder", masked_settings(), key="alder.key").agreement
+    (tmp_path / "alder.key").write_bytes(b"\xff" * 32)
+    with pytest.raises(SettingsError, match="found none"):
+        read_key(agreement, tmp_path, {})
+
+
 def test_stored_trial_key_is_recognised_by_all_eight_bytes_of_its_tag():
     hashed = bytes(range(22))
     tag = hashlib.shake_128(b"fedbucket trial key" + hashed).digest(8)

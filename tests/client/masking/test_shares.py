@@ -157,6 +157,8 @@ def test_outsider_gets_a_random_key_and_members_keep_theirs():
     first, second = (party.with_stand_ins(Random(seed).randbytes) for seed in (1, 2))
     assert first.pair_secret("elm") != second.pair_secret("elm")
     assert first.pair_secret("birch") == make_party("birch").pair_secret("alder")
+    upload = masked_file(party, Random(1).randbytes, {}, MODEL, {})
+    assert len(layout.load(upload)["sealed"]) == len(FIVE_CLIENTS)
 
 
 def test_wrong_private_key_masks_nothing():

@@ -1,6 +1,7 @@
 """The accountant, the lattice and the mechanisms at the limits of their ranges."""
 
 import math
+from functools import partial
 
 import numpy as np
 import pytest
@@ -15,8 +16,16 @@ from fedbucket.client.privacy.accounting import (
     epsilon_without_masks,
 )
 from fedbucket.client.privacy.clipping import clip_l2
-from fedbucket.client.privacy.lattice import check_fits_lattice, lattice_step, padded_sensitivity, release
+from fedbucket.client.privacy.lattice import (
+    check_fits_lattice,
+    lattice_step,
+    padded_sensitivity,
+    release,
+    rounding_slack,
+)
 from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.client.privacy.ou import OrnsteinUhlenbeck
+from fedbucket.client.privacy.secret_slots import count_slots
 from fedbucket.protocol.masking.numbers import masked_bound
 from fedbucket.protocol.privacy.sampled_loss import choose_coarse_interval, pld_epsilon
 from tests.support.data.tables import PRIVACY, table_settings
@@ -52,11 +61,35 @@ def test_failed_masks_leave_one_share_of_the_noise():
     own_steps = ((0.5, 4.0, 2),)
     expected = pld_epsilon(0.0, own_steps, DELTA, choose_coarse_interval(0.0, own_steps))
     assert epsilon_without_masks([SampledSteps(0.5, 8.0, 2, shared_by=4)], DELTA) == expected
+    expected = pld_epsilon(0.5, own_steps, DELTA, choose_coarse_interval(0.5, own_steps))
+    assert epsilon_without_masks([SampledSteps(0.5, 8.0, 2, shared_by=4), GaussianRelease(4.0, 4)], DELTA) == expected
 
 
 def test_delta_is_checked_even_without_events():
     with pytest.raises(ValueError, match="delta"):
         epsilon([], 1.0)
+
+
+@pytest.mark.parametrize("invalid", [-1, math.nan, "1"])
+@pytest.mark.parametrize(
+    ("function", "arguments"),
+    [
+        (padded_sensitivity, {"sensitivity": 1.0, "noise_multiplier": 1.0, "dimension": 1}),
+        (rounding_slack, {"dimension": 1, "noise_sd": 1.0}),
+        (count_slots, {"declared_examples": 9, "sampling_probability": 0.5}),
+        (OrnsteinUhlenbeck(theta=1.0, time=1.0, sigma=1.0).noise_multiplier, {"sensitivity": 1.0}),
+        (partial(epsilon_of_repeated, []), {"delta": DELTA}),
+    ],
+)
+def test_each_invalid_argument_is_refused_by_its_name(function, arguments, invalid):
+    assert function(**arguments) >= 0
+    for name in arguments:
+        with pytest.raises(ValueError, match=f"{name}: expected"):
+            function(**arguments | {name: invalid})
+
+
+def test_sampled_steps_are_composed_on_the_fine_grid_by_default():
+    assert epsilon_of_repeated([(SampledSteps(0.5, 1.0, 2), 1)], DELTA) == pld_epsilon(0.0, ((0.5, 1.0, 2),), DELTA)
 
 
 def test_zero_update_has_the_norm_zero():

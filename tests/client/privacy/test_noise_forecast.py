@@ -72,11 +72,13 @@ def test_no_forecast_without_noise_on_weights():
     ("ratio", "forecast", "verdict"),
     [(2.05, None, None), (1.95, "swamp", "noisy"), (0.205, "swamp", "noisy"), (0.195, "Nothing", "only noise")],
 )
-def test_warning_follows_the_ratio_of_signal_to_noise(ratio, forecast, verdict):
-    settings = make_settings(EXAMPLE_DP)
+@pytest.mark.parametrize("trainer", [None, "external"])
+def test_warning_follows_the_ratio_of_signal_to_noise(ratio, forecast, verdict, trainer):
+    settings = make_settings(EXAMPLE_DP, trainer=trainer)
     dimension = find_dimension(settings, ratio)
     for list_warnings, word in [(list_noise_warnings, forecast), (list_trained_noise_warnings, verdict)]:
         assert [word in str(notice) for notice in list_warnings(settings, dimension)] == ([True] if word else [])
+        assert "Hiding one whole site" not in str(list_warnings(settings, dimension))
 
 
 @pytest.mark.parametrize(("trainer", "dimension", "warnings"), [("external", 1, 0), ("external", 9, 1), (None, 9, 0)])
@@ -113,6 +115,18 @@ def test_tolerance_must_exceed_the_change_by_noise():
         require_reachable_tolerance(make_settings(EXAMPLE_DP, stop={"tolerance": 0.999 * least_change}), model)
     with pytest.raises(SettingsError, match="not known in advance"):
         require_reachable_tolerance(make_settings(DP_SGD, stop={"tolerance": 1.0}), model)
+
+
+def test_any_tolerance_suits_a_study_without_noise_on_weights():
+    stop = make_settings(EXAMPLE_DP, stop={"tolerance": 1e-9}).stop
+    for settings in (federation_settings(), table_settings()):
+        assert require_reachable_tolerance(settings.model_copy(update={"stop": stop}), {}) is None
+
+
+def test_norm_of_half_precision_weights_does_not_overflow():
+    settings = make_settings(EXAMPLE_DP, stop={"tolerance": 1e-9})
+    with pytest.raises(SettingsError, match="noise alone"):
+        require_reachable_tolerance(settings, {"weight": np.float16([300])})
 
 
 def test_tolerance_may_equal_the_change_by_noise():

@@ -102,6 +102,11 @@ def test_statistics_count_as_weights_only_with_self_tuning():
         make_mechanism(PRIVACY, rounds=20, strategy=SELF_TUNING).refuse_impossible_release(model, statistics=2**60)
 
 
+def test_model_without_floats_is_refused_for_its_size():
+    with pytest.raises(PrivacyError, match="dimension: expected"):
+        make_mechanism(PRIVACY).refuse_impossible_release({"count": np.zeros(1, np.int64)})
+
+
 def test_uncharged_accuracy_is_not_released():
     for mechanism in (make_mechanism(DP_SGD), with_metric_noise(None)):
         with pytest.raises(PrivacyError, match="noised accuracy"):
@@ -137,6 +142,7 @@ def test_sampled_round_is_one_step_on_a_sample_of_the_expected_size():
     assert mechanism.events == (SampledSteps(0.25, 3.0, 1),)
     assert mechanism.statement["sampling_probability"] == 0.25
     assert mechanism.canary_norm is None
+    assert mechanism.whole_step.privacy.round_sampling_rate == 1
     assert estimate_noise_level(settings, 400).signal == pytest.approx(0.1)
     sd = 3.0 * 0.1 / (0.25 * 100)
     shrinkage = 0.1**2 / (0.1**2 + 400 * sd**2 / 3)  # for the mean of three sites
