@@ -2,7 +2,15 @@
 
 import pytest
 
-from fedbucket.client.ledger.chain import PrunedReleases, Released, SampledCharge, UnmaskedCohort, read_chain
+from fedbucket.client.ledger.chain import (
+    Charge,
+    PrunedReleases,
+    Released,
+    ReservedRounds,
+    SampledCharge,
+    UnmaskedCohort,
+    read_chain,
+)
 from fedbucket.client.ledger.charges import Spending
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
@@ -91,3 +99,19 @@ def test_stored_entries_give_the_chain_without_a_store(ledger):
     chain = read_chain(entries, sources)
     assert chain.length == 5
     assert chain == ledger.chain()
+
+
+@pytest.mark.parametrize("content", [b"{}", b'{"kind": []}', b"[]"])
+def test_entry_without_a_kind_is_reported_as_a_change(ledger, content):
+    ledger.state.create(str(keys.LedgerEntry("data", ledger.chain().length)), content)
+    with pytest.raises(LedgerError, match="was changed"):
+        ledger.chain()
+
+
+def test_stored_rounds_are_not_negative():
+    with pytest.raises(ValueError, match="round"):
+        Charge(previous=OTHER, federation="orchard", settings_sha256=STUDY, round=-1, mechanism="test", events=())
+    with pytest.raises(ValueError, match="round"):
+        UnmaskedCohort(previous=OTHER, settings_sha256=STUDY, round=-1, cohort_sha256=COHORT)
+    with pytest.raises(ValueError, match="first"):
+        ReservedRounds(first=-1, count=1, events=(), held_out=False)

@@ -124,6 +124,7 @@ def test_studies_without_dp_are_found_by_their_notes_or_their_releases(state, le
 
 @pytest.mark.parametrize("is_withdrawn", [False, True])
 def test_note_remembers_an_update_from_before_it(state, is_withdrawn):
+    assert not predates_without_dp_records(state, "data", "orchard")
     state.create(str(keys.Release("orchard", 0, withdrawn=is_withdrawn)), b"{}")
     assert predates_without_dp_records(state, "data", "orchard") != is_withdrawn
     record_without_dp(state, "data", federation_settings())

@@ -50,6 +50,18 @@ def test_newest_readable_release_of_each_federation_is_listed(state):
     assert [file.key for file in list_newest_releases(state)] == expected
 
 
+def test_replaced_newest_release_is_read_again(state, ledger):
+    entries = Entries(state)
+    entry = ledger.charge(BUDGET, spend())
+    newest = str(keys.Release("orchard", 1))
+    state.create(str(RELEASE), naming(entry))
+    state.create(newest, naming(entry))
+    check_releases(state, entries)
+    state.replace(newest, naming(LOST))
+    with pytest.raises(LedgerError, match=f"{LOST}, which is missing"):
+        check_releases(state, entries)
+
+
 def test_upload_shows_that_the_whole_state_was_rolled_back(state, ledger):
     parent = Bucket(Clock())
     entries = Entries(state)

@@ -59,7 +59,7 @@ def test_costlier_of_training_and_evaluation_counts(ledger, training, evaluation
         ledger.charge(BUDGET, spend("first", round_, share, held_out=round_ >= len(training)))
     chain = ledger.chain()
     assert compose_costs(chain.costs.values(), DELTA) == pytest.approx(epsilon_of(counted))
-    assert epsilon(events_of(chain.charges.values()), DELTA) == pytest.approx(epsilon_of(counted))
+    assert epsilon(events_of(iter(chain.charges.values())), DELTA) == pytest.approx(epsilon_of(counted))
     both = chain.costs[digest("first")].with_both_totals()
     assert both.training.mu_squared == pytest.approx(sum(training + evaluation))
     assert compose_costs([both], DELTA) == pytest.approx(epsilon_of(sum(training + evaluation)))
@@ -111,12 +111,12 @@ def test_only_rounds_after_the_last_charge_stay_reserved(ledger):
 
 
 def test_reserved_round_is_paid_although_a_restored_charge_took_the_room_of_another_study(ledger):
-    ledger.reserve(BUDGET, [spend("first", 0, 0.4)])
+    ledger.reserve(BUDGET, [spend("first", 0, 0.4), spend("first", 1, 0.1)])
     ledger.reserve(BUDGET, [spend("second", 0, 0.4)])
     for _ in range(2):
         ledger.restore(spend("lost", 0, 0.5))
     with pytest.raises(BudgetExceeded, match="reserved for second"):
-        ledger.charge(BUDGET, spend("first", 1, 0.4))
+        ledger.charge(BUDGET, spend("first", 2, 0.4))
     ledger.charge(BUDGET, spend("first", 0, 0.4))
     assert [charge.mechanism for charge in ledger.charges(digest("lost"))] == ["restored"]
 
@@ -170,6 +170,12 @@ def test_all_studies_identify_persons_alike(ledger, is_reserved):
     enter("third", person="patient", same_persons=frozenset({"id", "patient"}))
 
 
+def test_rows_without_persons_do_not_add_up_with_persons(ledger):
+    ledger.charge(BUDGET, spend("first", 0, 0.1))
+    with pytest.raises(LedgerError, match="identifies a person"):
+        ledger.charge(BUDGET, spend("second", 0, 0.1, person="id", same_persons=frozenset({"id"})))
+
+
 def test_charged_round_keeps_its_model_and_its_noise(ledger):
     spending = spend("first", 0, 0.25, model_sha256="a" * 64)
     entry = ledger.charge(BUDGET, spending)
@@ -178,9 +184,15 @@ def test_charged_round_keeps_its_model_and_its_noise(ledger):
         {"model_sha256": "b" * 64},
         {"events": (GaussianRelease(2.0 * (1 + 1.5e-11)),)},
         {"events": (GaussianRelease(2.0, shared_by=2),)},
+        {"events": (GaussianRelease(2.0),) * 2},
     ):
         with pytest.raises(LedgerError, match="is charged"):
             ledger.charge(BUDGET, replace(spending, **changes))
+
+
+def test_charge_without_a_model_pays_for_any_model(ledger):
+    entry = ledger.charge(BUDGET, spend("first", 0, 0.25))
+    assert ledger.charge(BUDGET, spend("first", 0, 0.25, model_sha256="a" * 64)) == entry
 
 
 def test_refusal_names_the_round_that_does_not_fit(ledger):
@@ -273,3 +285,16 @@ def test_outdated_holdout_rule_needs_both_totals(ledger):
     assert describe_shortfall(client, settings, genesis, [], first=0) is None
     warning = describe_shortfall(client, settings, genesis, [], first=0, adds_both_totals=True)
     assert f"ε = {epsilon_of(2 * STUDY_COST):.4g}" in warning
+
+
+@pytest.mark.parametrize("unpaid", [1, 6])
+def test_consortium_forecasts_both_totals_under_an_outdated_holdout_rule(ledger, unpaid):
+    settings = table_settings(name="cardio.old", study={"purpose": "A test.", "members_sha256": "0" * 64})
+    spendings = [spending_of(mechanism_of(settings, "a", round_), round_) for round_ in range(settings.total_rounds)]
+    for spending in spendings[:-unpaid]:
+        ledger.charge(LARGE_BUDGET, replace(spending, held_out=False))
+    genesis, charges, _ = ledger.read()
+    predicted = forecast("a", settings, genesis, charges, DELTA)
+    shares = [spending.events[0].noise_multiplier ** -2 for spending in spendings]
+    assert predicted["epsilon_with_one_more_round"] == pytest.approx(epsilon_of(sum(shares[: len(charges) + 1])))
+    assert predicted["epsilon_with_all_rounds"] == pytest.approx(epsilon_of(2 * STUDY_COST))

@@ -12,8 +12,9 @@ from fedbucket.client.ledger.round_account import RoundAccount, spending_of
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import BudgetExceeded, LedgerError
+from fedbucket.protocol.settings.client import NamedTable
 from fedbucket.protocol.weights import layout
-from tests.support.data.tables import PRIVACY, table_settings
+from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
 from tests.support.settings import client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, Clock
 
@@ -39,6 +40,24 @@ def test_open_metrics_are_noted_before_their_upload(state):
     account = account_of(state)
     account.record_release(RELEASE, layout.dump({}, {ENTRY: account.charge(MODEL), "metrics": "{}"}))
     assert list_open_metrics(state, account.chain()) == ["orchard"]  # the state has no copy of the release
+
+
+def test_trained_weights_are_not_charged_as_an_evaluation(state):
+    account = account_of(state)
+    entry = account.charge(MODEL)
+    assert not account.chain().charges[entry].held_out
+
+
+def test_site_may_declare_two_columns_to_identify_the_same_persons(state):
+    Ledger(state, "people").open("person", "add-or-remove", bytes(32))
+    per_person = PRIVACY | {"unit": "person"}
+    declared = {"dataset": "people", "person": "id", "tables": {"visits": NamedTable(data="visits", person="patient")}}
+    for column in ("id", "patient"):
+        settings = table_settings(name=f"by-{column}", privacy=per_person, table=schema(PATIENTS, person=column))
+        client = client_settings("a", settings).model_copy(update=declared)
+        account = RoundAccount(client, state, settings, 0, mechanism_of(settings, "a"))
+        account.charge(MODEL)
+    assert [charge.person for charge in account.chain().charges.values()] == ["id", "patient"]
 
 
 def test_round_with_a_lost_release_is_refused(state):
