@@ -8,7 +8,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import TypeVar
@@ -88,7 +88,6 @@ class _Handler(BaseHTTPRequestHandler):
         return should_continue
 
     def _forward(self, body: bytes, fault: Fault) -> None:
-        connection = http.client.HTTPConnection(self.faulty.upstream, timeout=30)
         headers = dict(self.headers)
         content_range = re.fullmatch(r"bytes (\d+)-\d+/(\d+)", headers.get("Content-Range", ""))
         if fault == SHORT and content_range:
@@ -96,10 +95,10 @@ class _Handler(BaseHTTPRequestHandler):
             begin, total = map(int, content_range.groups())
             headers["Content-Range"] = f"bytes {begin}-{begin + len(body) - 1}/{total}"
             headers["Content-Length"] = str(len(body))
-        connection.request(self.command, self.path, body, headers)
-        response = connection.getresponse()
-        data = response.read()
-        connection.close()
+        with closing(http.client.HTTPConnection(self.faulty.upstream, timeout=30)) as connection:
+            connection.request(self.command, self.path, body, headers)
+            with connection.getresponse() as response:
+                data = response.read()
         is_cut_without_body = fault == CUT and not data
         if fault == DENIED and response.status in (409, 412):  # the object already exists
             message = "me@example does not have storage.objects.delete access to the Google Cloud Storage object."
