@@ -25,6 +25,8 @@ def shorten_studies(page):
     # In a sentence, the output may write the number as a word, so accept any text there.
     page = page.replace("20 rounds,", "2 rounds,").replace("20 rounds", "… rounds")
     page = page.replace("the study finds its own clip norm and learning rates", "a fixed clip norm of 1")
+    # After two rounds, the noise decides at how many sites the federated model is significantly better.
+    page = re.sub(r"By accuracy, .*\nat all three sites\.\n", "", page)
     return page.replace("$ fedbucket new demo\n", f"$ fedbucket new demo\n$ {edit}\n")
 
 
