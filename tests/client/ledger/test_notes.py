@@ -171,7 +171,9 @@ def test_sampled_round_keeps_its_number_of_sharing_sites(state, ledger, kind):
     expected_totals = [(RELEASE, 1)] if kind == "reserve" else [(RELEASE, 1), (spending.events[0], 1)]
     assert count_events(ledger.chain().costs.values()) == expected_totals
 
+    note = state.read(str(keys.SharedNoise("data", settings.sha256)))
     remove_matching(state, "shared-noise")
+    state.create(str(keys.SharedNoise("other", settings.sha256)), note)
     with pytest.raises(LedgerError, match="shared-noise"):
         list_sharing(state)
     state.create(str(keys.Settings("orchard")), masked_settings(privacy=PRIVACY, rounds=9).to_bytes())

@@ -137,6 +137,12 @@ def test_learned_columns_are_named(learned, named):
     assert named in explanation
 
 
+def test_network_on_a_table_has_no_evaluation_rounds_to_pay_for():
+    settings = table_settings(table=schema({"smokes": LABEL}, model="mlp"), train={"learning_rate": 0.1})
+    assert not can_cost_both_totals(settings)
+    assert list_own_subjects(settings) == ["The schema", "Each site's file format", "Several rows of one person"]
+
+
 def test_statement_without_dp_promises_nothing():
     assert state_total_epsilon(federation_settings()) is None
     assert str(privacy_statement(federation_settings())) == NO_PRIVACY
