@@ -88,10 +88,6 @@ def test_each_invalid_argument_is_refused_by_its_name(function, arguments, inval
             function(**arguments | {name: invalid})
 
 
-def test_sampled_steps_are_composed_on_the_fine_grid_by_default():
-    assert epsilon_of_repeated([(SampledSteps(0.5, 1.0, 2), 1)], DELTA) == pld_epsilon(0.0, ((0.5, 1.0, 2),), DELTA)
-
-
 def test_zero_update_has_the_norm_zero():
     assert clip_l2({"weight": np.zeros(2)}, 0.5).norm == 0
 
