@@ -9,6 +9,7 @@ import dis
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from operator import is_
 from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any
 
@@ -19,6 +20,8 @@ from fedbucket.learners.neural.held_generators import is_installed
 
 _FOLLOWED = (FunctionType, MethodType, partial, Module, dict, list, tuple)
 
+_Twins = dict[FunctionType, FunctionType]  # the copy of each bound function
+
 
 @contextmanager
 def rebinding_functions(module: Module, copies: dict[int, Any]) -> Iterator[None]:
@@ -28,13 +31,12 @@ def rebinding_functions(module: Module, copies: dict[int, Any]) -> Iterator[None
     attributes = [vars(layer) for layer in module.modules()]
     search.is_bound(attributes)
     # The variables refer to the module's copy, which refers to the functions. So they are filled in afterwards.
-    for function in search.bound_functions:
-        copies[id(function)] = _copy_function(function, search)
+    twins = {function: _copy_function(function, search) for function in search.bound_functions}
     yield
-    for function in search.bound_functions:
-        _rebind_variables(copies[id(function)], function, search, copies)
-    if search.bound_functions:
-        _rebind_methods(copies[id(module)], copies)
+    for function, twin in twins.items():
+        _rebind_variables(twin, function, search, copies, twins)
+    if twins:
+        _insert_twins(copies, twins)
 
 
 class _Search:
@@ -101,9 +103,11 @@ def _copy_function(function: FunctionType, search: _Search) -> FunctionType:
     return FunctionType(function.__code__, namespace, function.__name__, closure=cells)
 
 
-def _rebind_variables(twin: FunctionType, function: FunctionType, search: _Search, copies: dict[int, Any]) -> None:
+def _rebind_variables(
+    twin: FunctionType, function: FunctionType, search: _Search, copies: dict[int, Any], twins: _Twins
+) -> None:
     def rebind(value: Any) -> Any:
-        return _rebind_method(copy.deepcopy(value, memo=copies), copies) if search.is_bound(value) else value
+        return _with_twins(copy.deepcopy(value, memo=copies), twins) if search.is_bound(value) else value
 
     for own_cell, cell in zip(twin.__closure__ or (), function.__closure__ or (), strict=True):
         if own_cell is not cell:
@@ -115,14 +119,39 @@ def _rebind_variables(twin: FunctionType, function: FunctionType, search: _Searc
     vars(twin).update({name: rebind(value) for name, value in vars(function).items()})  # such as `__wrapped__`
 
 
-def _rebind_methods(module_copy: Module, copies: dict[int, Any]) -> None:
-    for layer in module_copy.modules():
-        attributes = vars(layer)
-        attributes.update({name: _rebind_method(value, copies) for name, value in attributes.items()})
+def _insert_twins(copies: dict[int, Any], twins: _Twins) -> None:
+    """Replace the functions in all copied modules, dicts and lists. From Python 3.14, `deepcopy`'s memo cannot."""
+    for original_id, copied in copies.items():
+        if original_id == id(copies):  # `deepcopy` keeps the originals alive in this entry
+            continue
+        container = vars(copied) if isinstance(copied, Module) else copied
+        for key, value in _list_items(container):
+            replacement = _with_twins(value, twins)
+            if replacement is not value:
+                container[key] = replacement
 
 
-def _rebind_method(value: Any, copies: dict[int, Any]) -> Any:
-    """Give a copied method its function's copy. `deepcopy` replaces only the method's object."""
-    if isinstance(value, MethodType) and id(value.__func__) in copies:
-        return MethodType(copies[id(value.__func__)], value.__self__)
+def _list_items(container: Any) -> list[tuple[Any, Any]]:
+    if isinstance(container, dict):
+        return list(container.items())
+    if isinstance(container, list):
+        return list(enumerate(container))
+    return []
+
+
+def _with_twins(value: Any, twins: _Twins) -> Any:
+    """Return a function's twin, or a new method, tuple or partial with twins. Anything else is returned as it is."""
+    if isinstance(value, FunctionType):
+        return twins.get(value, value)
+    if isinstance(value, MethodType):
+        function = _with_twins(value.__func__, twins)
+        return value if function is value.__func__ else MethodType(function, value.__self__)
+    if type(value) is tuple:
+        items = tuple(_with_twins(item, twins) for item in value)
+        return value if all(map(is_, items, value)) else items
+    if type(value) is partial:
+        keywords = {name: _with_twins(item, twins) for name, item in value.keywords.items()}
+        rebuilt = partial(_with_twins(value.func, twins), *_with_twins(value.args, twins), **keywords)
+        vars(rebuilt).update({name: _with_twins(item, twins) for name, item in vars(value).items()})
+        return rebuilt
     return value

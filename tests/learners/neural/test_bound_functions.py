@@ -53,6 +53,25 @@ def as_partial(model):
     model.forward = partial(lambda scale, inputs: scale * layers[2](layers[1](layers[0](inputs))), 1)
 
 
+def as_arguments_of_a_partial(model):
+    first, middle, last = model
+    model.forward = partial(
+        lambda start, inputs, end: end(middle(start(inputs))), lambda inputs: first(inputs), end=lambda rows: last(rows)
+    )
+
+
+def in_containers(model):
+    forward = model.forward
+    model.steps = [(lambda inputs: forward(inputs),)]
+    model.forward = MethodType(lambda self, inputs: self.steps[0][0](inputs), model)
+
+
+def in_a_variable(model):
+    forward = model.forward
+    steps = {"all": lambda inputs: forward(inputs)}
+    model.forward = lambda inputs: steps["all"](inputs)
+
+
 def by_hook(model):
     bias = model[2].bias
     model.register_forward_hook(lambda _, __, output: output + bias)
@@ -66,6 +85,9 @@ LIGHT_BINDINGS = [
     by_global,
     as_method,
     as_partial,
+    as_arguments_of_a_partial,
+    in_containers,
+    in_a_variable,
     by_hook,
 ]
 
