@@ -29,7 +29,7 @@ LOWEST_INSTALL := $(BIN)/uv pip install --quiet --resolution lowest-direct -r py
 LOWEST_WARNINGS := -W ignore::DeprecationWarning -W ignore::PendingDeprecationWarning -W ignore::ResourceWarning
 # Not the extra `dev`, whose many tools would hold some libraries back.
 UNPINNED_PACKAGES := --editable '.[dask,emulators,local,pandas,sql,stats-files]' \
-	pytest pytest-xdist hypothesis psutil polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
+	pytest pytest-xdist hypothesis psutil openpyxl polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
 LOGIN_TESTS := $(addprefix tests/protocol/stores/,test_credentials.py test_logins.py test_s3_renewal.py)
 TOOLS := .cache/tools
 PROGRAMS := terraform=1.15.5 tflint minio-server minio-client seaweedfs=4.18 nginx actionlint shellcheck postgresql=18 \
