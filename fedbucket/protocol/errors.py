@@ -9,6 +9,7 @@
     ├── InvalidTensorFile       not a valid safetensors file
     ├── UpdateRejected          an update that cannot be averaged; carries a code from `RejectionCode`
     ├── ConsentRefused          a federation that is outside what the client agreed to
+    │   ├── RetiredStudy        a stored study that only an earlier release can continue or recompute
     │   └── TableChanged        a study's table is no longer the one that was approved
     ├── ExpiryUnconfirmed       an approval has expired, so far only by the member's own clock
     ├── TaskError               the organisation's own model or data code failed
@@ -144,6 +145,10 @@ class UpdateRejected(FedbucketError):
 
 class ConsentRefused(FedbucketError):
     """A federation that is outside what the client agreed to."""
+
+
+class RetiredStudy(ConsentRefused):
+    """A stored study that only an earlier release can continue or recompute. It still opens."""
 
 
 class TableChanged(ConsentRefused):
