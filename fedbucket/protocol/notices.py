@@ -135,6 +135,7 @@ NoteCode = Literal[
     "proposed-target",
     "unused-codes",
     "proposed-setting",
+    "full-quorum",
     "data-remark",
     "task-remark",
     "large-storage",

@@ -33,6 +33,24 @@ def describe_needed_approvals(settings: FederationSettings) -> str:
     return f"{needed} of the {members} members must approve, so it can start without one that declines."
 
 
+def note_full_quorum(settings: FederationSettings) -> list[Notice]:
+    """Return a note if a masked study without noise needs all sites, with the setting that tolerates an absence."""
+    sites = len(settings.client)
+    secure = settings.secure_aggregation
+    if secure is None or settings.uses_dp or settings.round.quorum < sites:
+        return []
+    lower_quorum = sites - 1
+    if any(secure.contradictions(sites, lower_quorum)):
+        remedy = "Secure aggregation allows no smaller quorum here."
+    elif settings.in_consortium:
+        remedy = f"To accept that risk and tolerate one absence, use --set round.quorum={lower_quorum}."
+    else:
+        remedy = f"To accept that risk and tolerate one absence, set round.quorum = {lower_quorum} in federation.toml."
+    sentence = f"All {sites} sites must answer each round, so one absent site stalls the study."
+    detail = "Without noise, a round that is repeated without one site would reveal that site's update."
+    return [Notice("full-quorum", sentence, detail, remedy)]
+
+
 def warn_of_exposing_absence(settings: FederationSettings) -> list[Notice]:
     """Return a warning if a study without noise lets the parent subtract two sums that differ by one site."""
     sites = len(settings.client)

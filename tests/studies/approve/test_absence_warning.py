@@ -28,7 +28,8 @@ def test_start_and_the_review_name_the_safe_quorum(tmp_path):
     draft = fedbucket.new_from_model(tmp_path / "loop", torch.nn.Linear(2, 2), sizes, epsilon=None, local_epochs=1)
     (tmp_path / "grove").mkdir()
     grove = MemberFolders(tmp_path / "grove", SITES, examples=16)
-    assert "A quorum of 4" in run_successfully("start", draft, "--parent", grove.bucket.url, "--purpose", "A", "--yes")
+    options = ["--parent", grove.bucket.url, "--purpose", "A", "--set", "round.quorum=3", "--yes"]
+    assert "A quorum of 4" in run_successfully("start", draft, *options)
     assert "A quorum of 4" in run_successfully("approve", grove.file("alder"), "--show")
     stand_alone = Federation(tmp_path, edit=lambda text: text.replace("quorum = 4", "quorum = 3"))
     assert "A quorum of 4" in stand_alone.start_output

@@ -36,11 +36,13 @@ def plan(draft, sites=5, **fields):
     return plan_first_study(draft, "draft", list_members(sites), StudyRequest(purpose="A test", **fields)).settings
 
 
-@pytest.mark.parametrize("options", [(), PRIVATE], ids=["plain", "private"])
+@pytest.mark.parametrize(
+    ("options", "expected"), [(("--no-privacy",), [3, 4, 5, 10]), (PRIVATE, [3, 3, 4, 8])], ids=["exact", "private"]
+)
 @pytest.mark.parametrize("listed", [3, 5, 10])
-def test_members_get_the_documented_quorum(tmp_path, listed, options):
+def test_members_get_the_documented_quorum(tmp_path, listed, options, expected):
     draft = create_draft(tmp_path, listed, *options)
-    assert [plan(draft, sites).round.quorum for sites in (3, 4, 5, 10)] == [3, 3, 4, 8]
+    assert [plan(draft, sites).round.quorum for sites in (3, 4, 5, 10)] == expected
 
 
 def test_chosen_quorum_is_kept(tmp_path):
@@ -92,7 +94,9 @@ def create_table_draft(folder, sites, options):
 def test_table_studies_get_one_default_quorum(tmp_path, kind, listed):
     draft = create_table_draft(tmp_path, listed, TABLE_STUDIES[kind])
     for masked in (None, False):
-        assert [plan(draft, sites, masked=masked).round.quorum for sites in (2, 3, 4, 5)] == [2, 3, 3, 4]
+        is_exact_and_masked = kind == "trees" and masked is None
+        expected = [2, 3, 4, 5] if is_exact_and_masked else [2, 3, 3, 4]
+        assert [plan(draft, sites, masked=masked).round.quorum for sites in (2, 3, 4, 5)] == expected
 
 
 @pytest.mark.parametrize("listed", [1, 2, 3])
@@ -104,7 +108,7 @@ def test_exact_regression_needs_all_members(tmp_path, listed):
 
 @pytest.mark.parametrize("listed", [1, 2, 3])
 def test_two_members_of_a_script_study_need_both(tmp_path, listed):
-    assert plan(create_draft(tmp_path, listed), sites=2).round.quorum == 2
+    assert plan(create_draft(tmp_path, listed, "--no-privacy"), sites=2).round.quorum == 2
 
 
 def test_quorum_of_one_can_be_chosen(tmp_path):
