@@ -38,7 +38,7 @@ from fedbucket.aggregator.next_model import commit, make_finished, read_summary
 from fedbucket.aggregator.parallel import collect_failures, for_each
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.receipts import validate_answer
-from fedbucket.aggregator.repeated_start import keep_stored_choices
+from fedbucket.aggregator.repeated_start import keep_stored_model
 from fedbucket.aggregator.replaced_updates import discard_if_stopped
 from fedbucket.aggregator.skipping import record_attendance
 from fedbucket.aggregator.studies import abandon_if_blocked, open_study
@@ -48,7 +48,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.heartbeats import HeartbeatSender
 from fedbucket.protocol.consortium.records import list_member_lists, list_studies
 from fedbucket.protocol.endings import describe_run_end
-from fedbucket.protocol.errors import AlreadyExists, CohortUnreadable, FedbucketError, NotFound
+from fedbucket.protocol.errors import AlreadyExists, CohortUnreadable, FedbucketError, NotFound, RetiredStudy
 from fedbucket.protocol.public import (
     final_reason,
     newest_model,
@@ -60,6 +60,7 @@ from fedbucket.protocol.public import (
 from fedbucket.protocol.recent import ModelFinder, list_models_near
 from fedbucket.protocol.records import Cohort, Finished, Rejection, Stop
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.retired import list_retired, require_current_methods
 from fedbucket.protocol.stores import ObjectInfo, Store, exists, put
 from fedbucket.protocol.stores.cached import SMALL_OBJECT, ContentCache, StepView, locate
 from fedbucket.protocol.stores.prefetch import prefetch
@@ -164,10 +165,12 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> None:
 
     Raises:
         DifferentContent: the federation exists with other settings or another model 0.
+        RetiredStudy: the settings have a retired method.
     """
+    require_current_methods(settings)
     put(store, str(keys.Settings(settings.name)), settings.to_bytes())
     key = str(keys.Model(settings.name, 0))
-    put(store, key, keep_stored_choices(store, key, model))
+    put(store, key, keep_stored_model(store, key, model))
 
 
 def request_stop(store: Store, settings: FederationSettings) -> None:
@@ -196,6 +199,8 @@ def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = Fals
     model = open_model(parent.store, federation, round_)
     if final_reason(model) is not None:
         _finish(parent, settings, model, round_)
+        return
+    if list_retired(settings):  # `aggregate` reports the refusal
         return
 
     asked = set(participants(parent.store, settings, round_))
@@ -231,7 +236,7 @@ def record(parent: Parent, key: keys.Answer) -> bool:
         log.warning("%s: %s is not on the roster", key, key.client)
         return False
     receipt_key = str(keys.Receipt(key.federation, key.round, key.client))
-    if _is_committed(parent, key.federation, key.round):
+    if _is_committed(parent, key.federation, key.round) or list_retired(settings):
         return False
     if exists(parent.store, receipt_key):
         return True
@@ -267,6 +272,7 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str, trigg
 
     Raises:
         CohortUnreadable: a frozen update is missing or changed.
+        RetiredStudy: the study has a retired method, and no stop was requested.
     """
     with prefetch(step_reads.for_round(parent.store, federation, round_, trigger)):
         models = list_models_near(parent.store, federation, round_ + 1)
@@ -279,8 +285,10 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str, trigg
             return False
 
         try:
+            if not frozen.record.stopped:
+                require_current_methods(settings)
             return _aggregate_frozen(parent, settings, frozen, event_id, trigger)
-        except CohortUnreadable:
+        except (CohortUnreadable, RetiredStudy):
             if not discard_if_stopped(parent.store, settings, round_):
                 raise
             return False

@@ -21,21 +21,17 @@ from fedbucket.protocol.attendance import (
     allows_absences,
     read_missed_deadlines,
 )
-from fedbucket.protocol.consortium.heartbeats import read_presence
 from fedbucket.protocol.errors import AlreadyExists, NotFound, Refused
 from fedbucket.protocol.public import participants
 from fedbucket.protocol.records import Cohort, Receipt
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
-from fedbucket.protocol.versions import is_older
 
 log = logging.getLogger(__name__)
 
 _FIRST_PAUSE = 4  # rounds
-# An older client outside a consortium leaves no trace if each round closes while it trains. So after this many rounds,
-# one round waits for a client without any sign of its return.
+# After this many rounds, one round waits for a client without any sign of its return, in case its signs were lost.
 _FIRST_BLIND_RETRY = 100
-_ANNOUNCING_VERSION = "0.7.0"
 
 
 def list_skipped(store: Store, settings: FederationSettings, round_: int, clients: Collection[str]) -> list[str]:
@@ -135,9 +131,7 @@ def _is_awaited(
             has_returned = True
         elif isinstance(key, keys.Announcement | keys.UnmaskAnswer) and first_round_after_pause <= key.round <= round_:
             has_returned = True
-    if round_ < first_round_after_pause:
-        return False
-    return has_returned or _is_older_client_running(store, settings.name, client, missed.last_round)
+    return has_returned and round_ >= first_round_after_pause
 
 
 def _is_before_deadline(store: Store, settings: FederationSettings, round_: int, time: float) -> bool:
@@ -146,15 +140,3 @@ def _is_before_deadline(store: Store, settings: FederationSettings, round_: int,
     except NotFound:  # the model of a closed round may have expired
         return False
     return time - opened_at < settings.round.deadline
-
-
-def _is_older_client_running(store: Store, federation: str, client: str, missed_round: int) -> bool:
-    """Return whether a member whose version cannot announce its return has sent a heartbeat since a round closed."""
-    consortium = keys.consortium_of(federation)
-    if consortium is None:
-        return False
-    closing = store.stat(str(keys.Attendance(federation, missed_round + 1)))
-    presence = read_presence(store, consortium, client, closing.now)
-    if presence.version is None or presence.last_seen is None:
-        return False
-    return presence.last_seen <= closing.age and is_older(presence.version, _ANNOUNCING_VERSION)

@@ -15,7 +15,6 @@ from fedbucket.protocol.stores import Store
 
 OUTSIDERS = "outsiders"
 LARGEST_SITE = "largest_site"  # beside that field: the largest of the other sites
-OUTSIDERS_VERSION = "0.11.0"  # the first version whose results read that field
 
 
 def read_outsiders(store: Store, settings: FederationSettings) -> tuple[str, ...]:

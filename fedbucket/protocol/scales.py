@@ -20,7 +20,6 @@ from fedbucket.protocol.weights.layout import Layout
 
 SCALES = "scales"  # model metadata: `ScaleSearch` as JSON
 STATUS = "standardize_status"  # the buffer by which a weight file shows that it has the layer
-STANDARDIZE_VERSION = "0.7.0"  # the first fedbucket that has the layer
 LIMIT = 6  # in scales; the noise hides rare extreme values, which must not ruin their rows
 MAX_COLUMNS = 30_000  # a search of more would not fit into a model's metadata
 UNFITTABLE = (

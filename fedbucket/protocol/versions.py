@@ -14,9 +14,6 @@ from fedbucket.protocol.stores import Store
 
 Version = Annotated[str, Field(pattern=r"^[0-9]{1,6}(\.[0-9]{1,6}){2}[0-9a-z.+-]{0,40}$")]
 
-FIRST_VERSION = "0.2.0"
-"""The first version with consortiums. It neither reads a study's `Requirement` nor sends heartbeats."""
-
 # The types of pydantic error that occur if a newer version has added a setting, added a value or raised a limit.
 _SIGNS_OF_NEWER = {"extra_forbidden", "literal_error", "enum", "union_tag_invalid", "less_than_equal"}
 

@@ -9,12 +9,10 @@ from fedbucket.aggregator.diagnostics.public_view import public_status
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.announcing import announce_return
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium import heartbeats
 from fedbucket.reports.runs.watch import status_of
 from fedbucket.studies.monitor.status_text import status_table
 from tests.support.federations.federation import Federation
 from tests.support.settings import DEADLINE, federation_settings
-from tests.support.studies.consortium import MASKED, NAME, Consortium
 
 FIVE = ["alder", "birch", "cedar", "dogwood", "elm"]
 
@@ -104,27 +102,6 @@ def test_punctual_update_that_was_not_awaited_ends_a_pause(delay, is_awaited):
     federation.clock.advance(delay)
     federation.upload("cedar", 3, b"an update")
     assert status_of(federation.parent_bucket, "orchard", None).skipped == ([] if is_awaited else ["cedar"])
-
-
-@pytest.mark.lengthy
-@pytest.mark.parametrize(("version", "skipped"), [("0.6.0", []), ("0.7.0", ["elm"])])
-def test_heartbeat_counts_only_for_a_site_that_cannot_announce(monkeypatch, version, skipped):
-    consortium = Consortium(FIVE)
-    settings = consortium.start(rounds=4, quorum=4, **MASKED)
-    consortium.approve(settings)
-    consortium.sweep_clients()
-    consortium.offline.add("elm")
-    consortium.settle()
-    consortium.settle(after=DEADLINE)
-    consortium.clock.advance(heartbeats.INTERVAL)
-    consortium.sweep_parent()
-    consortium.deliver_until(keys.Model(settings.name, 2))
-
-    monkeypatch.setattr(heartbeats, "__version__", version)
-    heartbeats.HeartbeatSender().send(consortium.bucket, NAME, "elm", consortium.clock())
-    assert status_of(consortium.bucket, settings.name, None).skipped == skipped
-    consortium.settle()
-    assert consortium.ending(settings) == (("rounds", 4) if skipped else None)
 
 
 def test_status_names_the_skipped_site():

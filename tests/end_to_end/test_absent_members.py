@@ -9,7 +9,6 @@ import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
 
-from fedbucket.aggregator import studies
 from fedbucket.deployment.self_hosted import retention
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.heartbeats import DAY
@@ -130,13 +129,6 @@ def test_changed_rows_are_noticed_without_a_member(parties):
         parties.poll(*STARTERS)
     write_table(parties, "elm", 400)
     assert finish(parties, "odds", STARTERS)["row_flow"]["rows_changed"]
-
-
-def test_an_older_site_keeps_the_earlier_arithmetic(parties, monkeypatch):
-    monkeypatch.setattr(studies, "OUTSIDERS_VERSION", "99.0.0")
-    summary = run_without_alder(parties, "table", "", "--statistics")
-    assert "outsiders" not in summary
-    assert summary["statistics"]["not_counted"] == ["alder"]
 
 
 def test_a_stall_names_the_awaited_members(parties, monkeypatch):

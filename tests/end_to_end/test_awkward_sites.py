@@ -13,7 +13,6 @@ import fedbucket
 from fedbucket.local.simulator import Simulator
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_federation
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.protocol.stores import open_store
 from fedbucket.reports.content.reader import read_result
 from fedbucket.tables.checks.verdict import judge_table
@@ -102,10 +101,6 @@ def test_per_site_count_starts_from_a_masked_draft(tmp_path):
     count = read_settings(open_store(parties.url), "cardio.eligible")
     assert count.secure_aggregation is None
     assert count.table.outcome is None
-    assert required_version(count) == "0.3.0"  # the first version that knows `outcome_required`
-    # A training study does not use `outcome_required` and drops it, so parties with version 0.2.0 can take part.
-    parties.parent("start federation.toml --set table.holdout=inputs --name old --purpose Predict --yes")
-    assert required_version(read_settings(open_store(parties.url), "cardio.old")) == "0.2.0"
 
 
 def test_shared_category_is_not_taken_for_a_person_id(cli):

@@ -7,21 +7,25 @@ or by default an unknown setting. Unless told otherwise, it states that it needs
 """
 
 import json
+from unittest.mock import patch
 
 import pytest
 
 from fedbucket.aggregator.studies import open_study, propose
 from fedbucket.client.consortium import relay
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium.records import Decision, Members, Opening
+from fedbucket.protocol.consortium.records import Decision, Opening
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import UpgradeNeeded
 from fedbucket.protocol.stores import exists
+from fedbucket.protocol.versions import read_requirement
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.studies.consortium import Consortium
-from tests.support.studies.member_folders import ID, NAME, TABLE, MemberFolders, read_json, run, text
+from tests.support.studies.member_folders import MemberFolders, read_json, run, text
 from tests.support.studies.newer_studies import NEWER_STUDY, publish_newer_study
 from tests.support.studies.parties import Parties
+
+REPORTED_VERSION = "fedbucket.protocol.consortium.heartbeats.__version__"
 
 
 @pytest.mark.lengthy
@@ -97,51 +101,44 @@ def test_required_version_applies_to_readable_settings():
 
 
 @pytest.mark.lengthy
-def test_start_and_status_name_outdated_parties(tmp_path, monkeypatch):
+def test_start_names_outdated_parties_and_publishes_nothing(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("lyon", "genoa", "porto")
-    parties.run("genoa", "client run client.toml --once")
-    with monkeypatch.context() as patch:
-        patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.2.10")
-        parties.run("lyon", "client run client.toml --once")
-        parties.run("parent", f"parent run {parties.url} --once")
-    for output in (parties.parent("start federation.toml --purpose why"), parties.parent("status --study readmission")):
-        assert "must upgrade first: lyon (0.2.10) and the coordinator (0.2.10)" in output
-        assert "the version of porto is unknown" in output
+    parties.poll("genoa")
+    with patch(REPORTED_VERSION, "0.11.0"):
+        parties.poll("lyon")
+        parties.parent("parent run --once")
+    before = list(parties.store.list(""))
+    refusal = parties.parent("start federation.toml --purpose why --yes", status=1)
+    assert "needs fedbucket 0.12.0" in refusal
+    assert "lyon (0.11.0) and the coordinator (0.11.0) must upgrade" in refusal
+    assert [info.key for info in parties.store.list("")] == [info.key for info in before]
 
 
 @pytest.mark.lengthy
-def test_start_asks_if_functions_may_be_outdated(tmp_path, monkeypatch):
-    grove = MemberFolders(tmp_path)
-    # Version 0.2.0 can read the first study, because it has no `holdout` setting.
-    grove.start(table={name: value for name, value in TABLE.items() if name != "holdout"})
-    entries = [entry.model_copy(update={"examples": 400}) for entry in grove.entries]
-    # With an inbox, alder appears to run a cloud function. It has not reported its version.
-    entries[0] = entries[0].model_copy(update={"inbox": "gs://alder"})
-    member_list = Members(consortium=NAME, id=ID, members=tuple(entries))
-    grove.bucket.create(str(keys.Members(NAME, 2)), member_list.to_bytes())
-    assert "unknown" not in text(run("status", grove.bucket.url, "--study", "first"))
+def test_a_study_can_leave_out_the_outdated_member(tmp_path):
+    parties = Parties(tmp_path)
+    parties.invite()
+    parties.admit("lyon", "genoa", "porto")
+    with patch(REPORTED_VERSION, "0.11.0"):
+        parties.poll("lyon")
+    assert "--without" in parties.parent("start federation.toml --purpose why", status=1)
+    parties.parent("start federation.toml --purpose why --without lyon")
+    assert read_requirement(parties.store, "cardio.readmission").version == "0.12.0"
 
-    # Version 0.2.0 cannot read the second study, because it sets `table.noun`.
-    start_newer = (
-        "start",
-        "--parent",
-        grove.bucket.url,
-        "--from",
-        "first",
-        "--name",
-        "newer",
-        "--set",
-        "table.noun=patient",
-    )
-    refused = run(*start_newer)
-    assert refused.exit_code == 1
-    assert "alder may still run 0.2.0" in text(refused)
-    monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
-    assert run(*start_newer, input="n").exit_code == 1
-    assert not exists(grove.bucket, str(keys.Settings("grove.newer")))
-    assert run(*start_newer, "--yes").exit_code == 0
+
+@pytest.mark.lengthy
+def test_status_and_a_repeated_start_name_a_party_that_turns_out_outdated(tmp_path):
+    parties = Parties(tmp_path)
+    parties.invite()
+    parties.admit("lyon", "genoa")
+    start = "start federation.toml --purpose why --name readmission"
+    parties.parent(start)
+    with patch(REPORTED_VERSION, "0.11.0"):
+        parties.poll("lyon")
+    for command in (start, "status --study readmission"):
+        assert "must upgrade first: lyon (0.11.0)" in parties.parent(command)
 
 
 @pytest.mark.lengthy

@@ -1,7 +1,4 @@
-"""A regression as a consortium's study: its method, quorum, site effects and forecast.
-
-`table.glm.version` numbers the fitting methods. Release 0.3.0 can run version 2, but not version 4.
-"""
+"""A regression as a consortium's study: its method, quorum, site effects and forecast."""
 
 import pytest
 
@@ -60,29 +57,6 @@ def test_exact_regression_needs_all_sites_by_default(tmp_path, draft, options, q
     parties.parent("start --from readmission --name next --allow-weaker")
     assert study(parties).round.quorum == quorum
     assert study(parties, "next").round.quorum == 4
-
-
-def test_start_downgrades_the_method_for_an_older_member(tmp_path, monkeypatch):
-    parties = consortium(tmp_path, EXACT)
-
-    def start(name, options=""):
-        output = parties.parent(f"{START_FROM_DRAFT} --name {name} --set table.glm.site_effects=auto {options}")
-        return output, study(parties, name).table.glm
-
-    # Automatic site effects select version 4, which tolerates an input that is collinear with the sites.
-    _, glm = start("current")
-    assert glm.version == 4
-    # Lyon sends a heartbeat that reports release 0.3.0.
-    with monkeypatch.context() as patch:
-        patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
-        parties.run("lyon", "client run client.toml --once")
-    output, glm = start("reduced")
-    assert glm.version == 2
-    assert len(glm.site_effects) == 4
-    assert "collinear with the sites, which lyon (0.3.0) cannot run" in output
-    output, glm = start("insisted", "--set table.glm.version=4 --yes")
-    assert glm.version == 4
-    assert "must upgrade first: lyon (0.3.0)" in output
 
 
 def test_site_effects_follow_the_roster_and_are_disclosed(tmp_path):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from fedbucket.client.ledger.entries import Entries, ReleaseHeader
 from fedbucket.client.ledger.releases import list_newest_headers
 from fedbucket.protocol import keys
-from fedbucket.protocol.documents import Document, find
+from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.settings import FederationName, FederationSettings, Sha256
 from fedbucket.protocol.stores import Store, exists
@@ -28,14 +28,6 @@ class WithoutDp(Document):
     federation: FederationName
     settings_sha256: Sha256
     began_earlier: bool = False
-
-
-def predates_without_dp_records(state: Store, dataset: str, federation: str) -> bool:
-    """Return whether the client first answered a federation with a version that did not store `WithoutDp` records."""
-    record = find(state, str(keys.WithoutDp(dataset, federation)), WithoutDp)
-    if record is None:
-        return _has_released_update(state, federation)
-    return record.began_earlier
 
 
 def record_without_dp(state: Store, dataset: str, settings: FederationSettings) -> None:

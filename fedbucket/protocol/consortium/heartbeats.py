@@ -126,7 +126,7 @@ def read_presence(store: Store, consortium: str, client: str | None, now: float)
 def list_old_heartbeats(store: Store, consortium: str) -> list[ObjectInfo]:
     """Return the heartbeats that can be deleted: all except each party's newest.
 
-    Without any heartbeat, a silent party would be mistaken for one that runs version 0.2.0, which sends no heartbeats.
+    Without any heartbeat, a silent party would be mistaken for one that has not started yet.
     """
     by_party: defaultdict[str, list[ObjectInfo]] = defaultdict(list)
     parent_heartbeats = list(store.list(keys.heartbeats(consortium, client=None)))

@@ -8,7 +8,6 @@ from fedbucket.protocol.settings.self_tuning import MIN_TUNED_ROUNDS
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.federation import FederationSettings
 
-SCORE_VERSION = "0.7.0"  # the first fedbucket with scoring rounds
 SCORING_ROUNDS = 4
 MAX_SCORES = 16
 _MIN_ROUNDS = SCORING_ROUNDS + 2  # one finds the clip norm, and one takes a step

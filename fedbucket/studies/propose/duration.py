@@ -9,23 +9,20 @@ from fedbucket.protocol.attendance import TOLERATED_MISSES, allows_absences
 from fedbucket.protocol.consortium.heartbeats import Presence
 from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.versions import is_older
 from fedbucket.wording import count, format_wait, join_first_few
 
 _MAX_MINUTES = 120  # a longer duration is given in hours
 _SHORT_DEADLINE_MINUTES = 15
-# `benchmarks.study_time` measures a step between functions. More sites, or an earlier version, make it slower.
+# `benchmarks.study_time` measures a step between functions. More sites make it slower.
 _EVENT_STEP_SECONDS = 6
 _MAX_QUICK_SITES = 10
-_QUICK_VERSION = "0.8.0"
 
 
-def describe_duration(settings: FederationSettings, liveness: Liveness | None = None, parent: str = "") -> str:
+def describe_duration(settings: FederationSettings, liveness: Liveness | None = None) -> str:
     """Return a rough duration, which assumes that each step waits for its events, or for a site's longest pause.
 
     Args:
         liveness: the heartbeats, in which a consortium's members report their triggers.
-        parent: the URL of the coordinator's bucket. Only one in Google Cloud or Azure can have sites with functions.
     """
     steps = count_steps(settings)
     reported = liveness.members if liveness else {}
@@ -35,13 +32,10 @@ def describe_duration(settings: FederationSettings, liveness: Liveness | None = 
         return f"{count(steps, 'step')}, each waiting for the next scheduled run at {join_first_few(with_cron)}"
 
     pause = max(site.poll_seconds or LONGEST_PAUSE for site in sites.values())
-    if liveness is not None and _has_quick_events(liveness.parent, sites.values()):
+    if _has_quick_events(sites.values()):
         pause = _EVENT_STEP_SECONDS
     duration = f"up to about {_format_seconds(steps * pause)} plus computing time"
     unknown = [entry.id for entry in settings.client if entry.inbox is None and sites[entry.id].trigger is None]
-    if unknown and parent.startswith(("gs://", "az://")):
-        slowest = _format_seconds(steps * TIMER_INTERVAL)
-        return f"{duration}, or {slowest} with functions older than 0.6.0 at {join_first_few(unknown)}"
     triggers = {site.trigger for site in sites.values()}
     if unknown or "job" in triggers:
         return f"{duration}; scheduled jobs can add {_format_seconds(LONG_WAIT)}"
@@ -81,9 +75,8 @@ def explain_duration(settings: FederationSettings) -> str:
     return (
         f"The duration counts from the first round, and assumes {count(count_steps(settings), 'step')} of "
         f"{LONGEST_PAUSE} s, or of a site's own polling interval, and the default schedules of timers and jobs. A site "
-        "that uses cron, or a job before fedbucket 0.4.0, waits for its schedule at every step. A step takes "
-        f"{_EVENT_STEP_SECONDS} s if events trigger all of at most {_MAX_QUICK_SITES} sites, and every party has "
-        f"{_QUICK_VERSION} or later."
+        f"that uses cron waits for its schedule at every step. A step takes {_EVENT_STEP_SECONDS} s if events trigger "
+        f"all of at most {_MAX_QUICK_SITES} sites."
     )
 
 
@@ -93,10 +86,8 @@ def count_steps(settings: FederationSettings) -> int:
     return settings.total_rounds * steps_per_round
 
 
-def _has_quick_events(parent: Presence, sites: Collection[Presence]) -> bool:
-    if len(sites) > _MAX_QUICK_SITES or any(site.trigger != "event" for site in sites):
-        return False
-    return all(party.version and not is_older(party.version, _QUICK_VERSION) for party in (parent, *sites))
+def _has_quick_events(sites: Collection[Presence]) -> bool:
+    return len(sites) <= _MAX_QUICK_SITES and all(site.trigger == "event" for site in sites)
 
 
 def _format_seconds(seconds: int) -> str:

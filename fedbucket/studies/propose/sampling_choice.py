@@ -8,12 +8,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from fedbucket.protocol.consortium.liveness import read_liveness
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings, validate
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.protocol.settings.sampling import CALIBRATED, PROPOSED_SHARE
-from fedbucket.protocol.stores import Store
 from fedbucket.studies.create.sampling import propose_share
 from fedbucket.studies.propose.study_request import StudyPlan
 from fedbucket.wording import count
@@ -42,10 +39,10 @@ def without_sampling(draft: Mapping[str, Any]) -> dict[str, Any]:
     return {**draft, "privacy": privacy}
 
 
-def choose_sampling(plan: StudyPlan, draft_share: float, store: Store) -> StudyPlan:
+def choose_sampling(plan: StudyPlan, draft_share: float) -> StudyPlan:
     """Add the sampling that suits an unsampled plan's members and quorum, with a note if the draft had another."""
     share = propose_share(plan.settings)
-    sampled = _try_sampling(plan.settings, share, store) if share < 1 else None
+    sampled = _try_sampling(plan.settings, share) if share < 1 else None
     if sampled is None:
         share = 1.0
     else:
@@ -57,18 +54,11 @@ def choose_sampling(plan: StudyPlan, draft_share: float, store: Store) -> StudyP
     return replace(plan, notes=(*plan.notes, note))
 
 
-def _try_sampling(settings: FederationSettings, share: float, store: Store) -> FederationSettings | None:
-    """Return the settings with sampling; None if another setting or a party's version rules it out."""
+def _try_sampling(settings: FederationSettings, share: float) -> FederationSettings | None:
+    """Return the settings with sampling; None if another setting rules it out."""
     content = json.loads(settings.to_bytes())
     content["privacy"][_SHARE] = share
     try:
-        sampled = validate(FederationSettings, content, settings.name)
+        return validate(FederationSettings, content, settings.name)
     except SettingsError:
         return None
-    version = required_version(sampled)
-    if version == required_version(settings):
-        return sampled
-    liveness = read_liveness(store, sampled, version)
-    if any(map(liveness.is_too_old, [liveness.parent, *liveness.members.values()])):
-        return None
-    return sampled

@@ -109,7 +109,6 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
     # For each study, how many seconds it has been waiting for the aggregator.
     parent_delays = [status.parent_due or 0 for status in statuses]
     is_overdue = any(delay >= OVERDUE for delay in parent_delays)
-    # Version 0.2.0 sends no heartbeats, so their absence alone does not show that the aggregator has never run.
     has_never_run = parent.last_seen is None and not studies
     if is_overdue or parent.is_silent or has_never_run:
         reason = "No study advances without it. If it is deployed as cloud functions, check those."

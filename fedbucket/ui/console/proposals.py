@@ -6,14 +6,13 @@ from typing import Any
 from flask import request
 
 from fedbucket.protocol.consortium.records import list_studies
-from fedbucket.protocol.errors import ConsentRefused, RequestError, SettingsError
+from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.privacy.earlier_training import trace_origins
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 from fedbucket.studies.approve.review_summary import summarize_study
 from fedbucket.studies.approve.study_text import describe_study
-from fedbucket.studies.members.liveness_text import ask_to_propose
 from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.monitor.spending import TableSpending, sum_spending
 from fedbucket.studies.propose import proposing
@@ -113,9 +112,6 @@ def render_preview(
     problem = starting.describe_learned_columns(settings)
     if problem:
         raise SettingsError(settings.name, [problem])
-    outdated_members_question = None
-    if prepared.outdated_members:  # their version of fedbucket is probably too old for this study
-        outdated_members_question = ask_to_propose(list(prepared.outdated_members))
     # The page adds its own CSRF token. Browsers send line breaks as CR LF, and `render` would escape the CR.
     hidden_fields = [(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"]
     notes = [*prepared.notes, starting.describe_absences(settings), *describe_delays(settings).values()]
@@ -134,7 +130,6 @@ def render_preview(
         precision=prepared.precision,
         spending=_add_to_spending(settings, list_consortium_studies(consortium)),
         is_weaker=any(notice.code == "weaker-protection" for notice in prepared.notices),
-        unable=outdated_members_question,
         facts=proposing.list_facts_to_confirm(settings),
         addresses=addresses,
         fields=hidden_fields,
@@ -146,8 +141,6 @@ def publish_previewed(store: Store, prepared: PreparedStudy) -> str:
     settings = prepared.settings
     require_shown(settings.name, settings.sha256)
     prepared.check_protection(allow_weaker=bool(read_field("allow_weaker")))
-    if prepared.outdated_members and not read_field("allow_old_members"):
-        raise ConsentRefused(f"Nothing was published. {ask_to_propose(list(prepared.outdated_members))}")
     proposing.publish(store, settings, prepared.model, find_origin(store, prepared))
     next_step = f"It starts when its members have approved it: {', '.join(settings.roster)}."
     return render_notice(f"{settings.name} is proposed", next_step, name=settings.name)

@@ -15,10 +15,10 @@ from fedbucket.client.ledger.open_metrics import list_open_metrics, note_open_me
 from fedbucket.client.ledger.other_units import describe_other_unit_spending
 from fedbucket.client.ledger.releases import parse_header
 from fedbucket.client.ledger.totals import count_events
-from fedbucket.client.ledger.without_dp import list_without_dp, predates_without_dp_records, record_without_dp
+from fedbucket.client.ledger.without_dp import WithoutDp, list_without_dp, record_without_dp
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
 from fedbucket.protocol import keys
-from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.documents import find, sha256
 from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.settings import Budget
 from fedbucket.protocol.weights import layout
@@ -124,12 +124,10 @@ def test_studies_without_dp_are_found_by_their_notes_or_their_releases(state, le
 
 @pytest.mark.parametrize("is_withdrawn", [False, True])
 def test_note_remembers_an_update_from_before_it(state, is_withdrawn):
-    assert not predates_without_dp_records(state, "data", "orchard")
     state.create(str(keys.Release("orchard", 0, withdrawn=is_withdrawn)), b"{}")
-    assert predates_without_dp_records(state, "data", "orchard") != is_withdrawn
     record_without_dp(state, "data", federation_settings())
     state.create(str(keys.Release("orchard", 1)), b"{}")
-    assert predates_without_dp_records(state, "data", "orchard") != is_withdrawn
+    assert find(state, str(keys.WithoutDp("data", "orchard")), WithoutDp).began_earlier != is_withdrawn
 
 
 def test_spending_per_person_and_per_row_is_shown_to_the_other(state, ledger):

@@ -1,7 +1,6 @@
 """A study's `columns` and `classes`, and `client.check`."""
 
 import math
-from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -14,11 +13,8 @@ import fedbucket
 from fedbucket.deployment.connect.pytorch import apply_names
 from fedbucket.learners.neural.data.script_data import to_dataset
 from fedbucket.learners.neural.data.structures import list_leaves
-from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.settings import read_federation
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 from tests.support.federations.connected import EXAMPLES, Federation, poll, run_successfully
 from tests.support.studies.member_folders import MemberFolders
 from tests.support.ui.visitor import ConsoleUser
@@ -44,13 +40,6 @@ def test_a_study_without_names_keeps_its_settings(tmp_path):
     settings = read_federation(create(tmp_path, columns=None, classes=None))
     assert b"columns" not in settings.published
     assert b"classes" not in settings.published
-
-
-def test_names_are_not_dropped_for_an_older_party(tmp_path):
-    settings = read_federation(create(tmp_path))
-    assert required_version(settings) == "0.8.0"
-    liveness = Liveness("0.8.0", parent=SimpleNamespace(version="0.7.0"), members={})
-    assert adapt_to_older_parties(settings, liveness, ()) == (settings, [])
 
 
 @pytest.mark.parametrize("columns", ["age", {"age", "dose"}, ["age", "age"], [1.5], 3])

@@ -1,7 +1,5 @@
 """Which new studies tune themselves, which embeddings are shrunk, and what a script is told about the fit."""
 
-from types import SimpleNamespace
-
 import numpy as np
 import pytest
 import torch
@@ -11,14 +9,11 @@ from torch.nn import functional
 import fedbucket
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.task import task_of
-from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.errors import PrivacyError, SettingsError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.settings.reading import read_changed_federation
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 from tests.support.federations.connected import EXAMPLES, poll, run_successfully
 from tests.support.federations.tuned import tuned_settings
 from tests.support.neural.linear import CALLS, answer, draw_rows
@@ -99,23 +94,6 @@ def test_a_conflicting_change_turns_tuning_off_unless_it_is_demanded(tmp_path, c
     assert "Self-tuning is off" in notice.line
     with pytest.raises(SettingsError, match="self_tuning = false"):
         read_changed_federation(file, change | {"strategy.self_tuning": True})
-
-
-def test_an_older_party_gets_the_fixed_method_and_a_warning(tmp_path):
-    settings = read_federation(create(tmp_path))
-    liveness = Liveness(required_version(settings), parent=SimpleNamespace(version="0.5.0"), members={})
-    reduced, (notice,) = adapt_to_older_parties(settings, liveness, ())
-    assert required_version(reduced) == "0.5.0"
-    assert "far too low" in notice.line
-
-
-def test_a_party_with_the_first_version_of_tuning_keeps_it(tmp_path):
-    settings = read_federation(create(tmp_path))
-    liveness = Liveness(required_version(settings), parent=SimpleNamespace(version="0.6.0"), members={})
-    reduced, (notice,) = adapt_to_older_parties(settings, liveness, ())
-    assert required_version(reduced) == "0.6.0"
-    assert reduced.is_self_tuning
-    assert "centred layers" in notice.line
 
 
 def test_self_tuning_excludes_a_clip_norm(tmp_path):

@@ -18,7 +18,6 @@ from fedbucket.protocol.errors import SettingsError, TaskError
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_federation
-from fedbucket.protocol.settings.releases import required_version
 from tests.support.federations.connected import EXAMPLES, Federation, create, poll, run_successfully
 from tests.support.neural.linear import CALLS, PROTECTED, ZEROS, answer, compute_step, draw_rows, gradients, start
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text
@@ -231,7 +230,6 @@ def test_consortium_reviews_and_finishes_a_sampled_study(tmp_path):
     settings = read_settings(members.bucket, "grove.loop")
     # Four sites now share the noise, instead of the draft's three. Each adds less, so its unmasked update reveals more.
     assert settings.privacy.epsilon_if_masks_fail > read_federation(draft).privacy.epsilon_if_masks_fail
-    assert required_version(settings) == "0.5.0"
     assert "prepares one example from others" in str(privacy_statement(settings))
     for client in clients:
         review = text(members.approve(client))

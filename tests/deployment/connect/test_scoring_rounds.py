@@ -3,8 +3,6 @@
 import json
 import re
 import runpy
-from dataclasses import replace
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,7 +16,6 @@ from fedbucket.protocol.clipping import STATISTICS
 from fedbucket.protocol.errors import SettingsError, UnsupportedModel
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose import preparation
 from tests.support.federations.connected import EXAMPLES, Federation, poll, run_successfully
 from tests.support.studies.member_folders import MemberFolders, run
 
@@ -186,19 +183,6 @@ def test_a_consortium_reviews_its_scores_and_a_continued_study_starts_without_th
 
     run_successfully("start", "--parent", members.bucket.url, "--from", "loop", "--name", "more", "--continue", "--yes")
     assert "score" not in layout.layout_of(members.bucket.read(str(keys.InitialModel("grove.more")))).metadata
-
-
-def test_an_older_party_is_refused(tmp_path, monkeypatch):
-    read_liveness = preparation.read_liveness
-
-    def with_old_member(*arguments):
-        liveness = read_liveness(*arguments)
-        return replace(liveness, members=liveness.members | {"elm": SimpleNamespace(version="0.6.0")})
-
-    monkeypatch.setattr(preparation, "read_liveness", with_old_member)
-    result = propose(tmp_path, MemberFolders(tmp_path, MEMBERS))
-    assert result.exit_code != 0
-    assert "upgrade elm (0.6.0)" in " ".join(result.output.split())
 
 
 @pytest.mark.parametrize("first_round", [0, 4], ids=["training", "scoring"])

@@ -1,8 +1,6 @@
 """`fedbucket.Standardize`, by itself and in rehearsals, tasks and scripts."""
 
 import math
-from dataclasses import replace
-from types import SimpleNamespace
 
 import numpy as np
 import onnxruntime
@@ -20,7 +18,6 @@ from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose import preparation
 from tests.support.federations.connected import EXAMPLES, poll, run_successfully
 from tests.support.studies.member_folders import MemberFolders
 
@@ -160,7 +157,7 @@ def test_a_rehearsal_learns_from_raw_inputs(tmp_path, caplog, options):
 
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
-@pytest.mark.parametrize("options", [(), ("--secure-aggregation",)])
+@pytest.mark.parametrize("options", [("--no-secure-aggregation",), ("--secure-aggregation",)])
 def test_a_task_without_privacy_fits_it_and_names_an_empty_column(tmp_path, options):
     def data(source, split):
         inputs, labels = draw_rows(100)
@@ -169,7 +166,7 @@ def test_a_task_without_privacy_fits_it_and_names_an_empty_column(tmp_path, opti
     def model():
         return nn.Sequential(Standardize(4, centre={1: 48_000}, scale={1: 10_000}), nn.Linear(4, 2))
 
-    run_successfully("new", tmp_path / "study", "--rounds", 8, *options)
+    run_successfully("new", tmp_path / "study", "--rounds", 8, "--no-privacy", *options)
     run = fedbucket.run(tmp_path / "study", {"model": model, "data": data}, out=tmp_path / "run", baselines=False)
     assert run.model()[0].centre.tolist() == [pytest.approx(2010, abs=1), 48_000, pytest.approx(0.02, rel=0.1), 0]
     (warning,) = [notice for notice in run.result.notices if notice.code == "unknown-scales"]
@@ -214,16 +211,3 @@ def test_scripts_fit_it_in_a_consortium_and_a_continued_study_keeps_it(tmp_path)
     continued = members.bucket.read(str(keys.InitialModel("grove.more")))
     assert "phase" not in layout.layout_of(continued).metadata
     assert layout.load(continued)["0.scale"].tolist() == model[0].scale.tolist()
-
-
-@pytest.mark.lengthy
-def test_an_older_party_is_named(tmp_path, monkeypatch):
-    read_liveness = preparation.read_liveness
-
-    def with_old_member(*arguments):
-        liveness = read_liveness(*arguments)
-        return replace(liveness, members=liveness.members | {"elm": SimpleNamespace(version="0.6.0")})
-
-    monkeypatch.setattr(preparation, "read_liveness", with_old_member)
-    with pytest.raises(AssertionError, match=r"upgrade\s+elm\s+\(0\.6\.0\)"):
-        propose(tmp_path, MemberFolders(tmp_path, MEMBERS))

@@ -87,10 +87,9 @@ def test_the_forecast_follows_the_trigger(network):
     settings = read_settings(network.bucket, "one.risk")
 
     def forecast(**heartbeat):
-        liveness = Liveness("0.2.0", Presence(), {"hill": Presence(**heartbeat)})
-        return describe_duration(settings, liveness, "az://office/parent").replace("\xa0", " ")
+        liveness = Liveness("0.12.0", Presence(), {"hill": Presence(**heartbeat)})
+        return describe_duration(settings, liveness).replace("\xa0", " ")
 
-    assert "seven hours" in forecast(version="0.5.0")
     assert "about seven hours" in forecast(trigger="process", poll_seconds=600)
     assert "30 minutes" in forecast(trigger="job")
     assert forecast(trigger="event").endswith("minutes plus computing time")

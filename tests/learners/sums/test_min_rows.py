@@ -55,11 +55,8 @@ def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
     return kind_of(study).open_site(SiteAccess(client, folder))
 
 
-def send(site, round_=0, began_earlier=False):
-    """Return the site's sum for a round.
-
-    `began_earlier` means that an earlier version of fedbucket began the study. That exempts subgroups from the minimum.
-    """
+def send(site, round_=0):
+    """Return the site's sum for a round."""
     study = site.settings
     agreement = Agreement(federation="study", task="table")
     assignment = Assignment(
@@ -70,7 +67,6 @@ def send(site, round_=0, began_earlier=False):
         mechanism=None,
         checkpointer=None,
         is_first=False,
-        began_earlier=began_earlier,
     )
     return site.update(assignment).difference[SUM]
 
@@ -92,10 +88,9 @@ def test_empty_and_large_enough_groups_get_the_unaltered_sum(tmp_path, table, pe
 
 
 def test_the_visits_of_one_patient_do_not_meet_the_minimum(tmp_path):
-    """The patient's rows are the site's whole cohort, not a subgroup, so even `began_earlier` does not exempt them."""
     site = open_site(tmp_path, persons_in_c=1, min_rows=20, model="counts", include={"ward": {"one_of": ["c"]}})
     with pytest.raises(TaskError, match=r"one\sperson"):
-        send(site, began_earlier=True)
+        send(site)
 
 
 @pytest.mark.parametrize(("min_rows", "fits"), [(None, True), (3, True), (4, False)])
@@ -106,10 +101,6 @@ def test_review_reports_and_checks_the_smallest_cell(tmp_path, min_rows, fits):
     assert findings["smallest_cell"] == {"name": "ward = 'c' and y = '1'", "size": 1, "unit": "person"}
     assert "person with ward = 'c'" in "\n".join(describe_findings(findings, "rows.csv"))
     assert findings["fits"] == fits
-
-
-def test_a_study_that_an_earlier_version_began_is_finished(tmp_path):
-    assert send(open_site(tmp_path, persons_in_c=1, min_rows=5, **STUDIES["baseline groups"]), began_earlier=True).any()
 
 
 def test_a_private_study_has_no_minimum(tmp_path):

@@ -259,31 +259,6 @@ def test_new_consortium_reports_no_heartbeat_yet(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_excluded_member_of_unknown_version_still_prompts(parties):
-    parties.admit("basel")
-    start = "start federation.toml --purpose why --without basel"
-    assert "version of basel is unknown" in parties.parent(f"{start} --name first")
-    # An upload without any heartbeat suggests version 0.2.0, which sends no heartbeats.
-    parties.store.create(str(keys.Answer("cardio.first", "basel", 0, withdrawn=False)), b"")
-    assert "basel may still run 0.2.0" in parties.parent(start, status=1)  # it would need --yes
-    parties.run("basel", "client run client.toml --once")
-    assert "0.2.0" not in parties.parent(start)
-
-
-@pytest.mark.lengthy
-def test_old_format_study_warns_once_a_newer_one_exists(parties):
-    parties.admit("basel")
-    draft = parties.root / "parent/federation.toml"
-    # With the older hold-out rule "inputs", version 0.2.0 can read the study.
-    (draft.parent / "old.toml").write_text(draft.read_text().replace('"secret"', '"inputs"'))
-    assert "0.2.0" not in parties.parent("start old.toml --purpose why --name before")
-    parties.parent("start federation.toml --purpose why")
-    warned = parties.parent("start old.toml --purpose why --name after")
-    assert "version of basel is unknown" in warned
-    assert "cardio.readmission needs a later version" in warned
-
-
-@pytest.mark.lengthy
 @pytest.mark.parametrize("options", ["", "--study readmission --keep 1"])
 def test_prune_keeps_only_each_partys_newest_heartbeat(parties, options):
     parties.parent("start federation.toml --purpose why")

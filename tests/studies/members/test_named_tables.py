@@ -26,7 +26,6 @@ from fedbucket.protocol.consortium.records import read_members
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.stores import exists
-from fedbucket.protocol.versions import read_requirement
 from fedbucket.studies.members.member_access import open_member
 from tests.support.studies.named_tables import COUNT, Network, write_table
 
@@ -78,13 +77,6 @@ class TestOffers:
         network.start_births()
         network.edit("[tables.births]", '[tables.births]\ndataset = "newborns"')
         assert "which has no budget" in network.run("privacy ledger client.toml --study births", status=1)
-
-    def test_only_a_study_that_names_a_table_needs_a_newer_version(self, network):
-        network.offer()
-        network.start("patients")
-        network.start_births()
-        versions = [read_requirement(network.bucket, name).version for name in ("one.patients", "one.births")]
-        assert versions == ["0.2.0", "0.3.0"]
 
     def test_nothing_is_offered_until_the_size_is_confirmed(self, network):
         before = Path("client.toml").read_text()

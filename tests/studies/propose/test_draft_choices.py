@@ -5,14 +5,12 @@ import pytest
 
 import fedbucket
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.consortium.records import MemberEntry, Members
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import read_toml
 from fedbucket.protocol.stores import open_store, put
-from fedbucket.studies.propose import sampling_choice
 from fedbucket.studies.propose.preparation import FromDraft, prepare_study
-from fedbucket.studies.propose.study_plan import StudyPlan, StudyRequest
+from fedbucket.studies.propose.study_plan import StudyRequest
 
 
 def write_draft(folder, sites, examples, **options):
@@ -77,17 +75,3 @@ def test_edits_of_the_draft_are_kept(tmp_path, line, expected):
     draft = write_draft(tmp_path, 2, 100)
     draft.write_text(draft.read_text().replace("proposed_sampling", f"{line}\nproposed_sampling"))
     assert propose(draft, 2, 6000).settings.privacy.sampling_probability == expected
-
-
-@pytest.mark.lengthy
-def test_sampling_excludes_no_older_party(tmp_path, monkeypatch):
-    settings = propose(write_draft(tmp_path, 2, 100, sampling_probability=1), 2, 6000).settings
-    task_study = StudyPlan(
-        settings.model_copy(
-            update={"trainer": None, "study": settings.study.model_copy(update={"task_sha256": "1" * 64})}
-        )
-    )
-    store = open_store((tmp_path / "draft/bucket").as_uri())
-    assert sampling_choice.choose_sampling(task_study, 1.0, store).settings.samples_rounds
-    monkeypatch.setattr(Liveness, "is_too_old", lambda *_: True)
-    assert sampling_choice.choose_sampling(task_study, 1.0, store) == task_study

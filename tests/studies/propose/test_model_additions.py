@@ -3,7 +3,6 @@
 import pytest
 
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.versions import read_requirement
 from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.studies.propose.protection import list_weakenings
 from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
@@ -51,40 +50,21 @@ def test_when_new_site_effects_count_as_weaker(privacy, earlier, is_weaker):
 
 
 @pytest.mark.lengthy
-def test_start_omits_features_that_a_member_cannot_run(tmp_path, monkeypatch):
+def test_only_a_model_that_asks_for_them_gets_the_additions(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("lyon", "genoa")
     (tmp_path / "parent/new.toml").write_text(DRAFT.replace("[table]", '[table]\npairs = "auto"\nsite_effects = true'))
 
-    def start(name, arguments):
-        output = parties.parent(f"start {arguments} --name {name} --purpose why --yes")
-        table = read_settings(parties.store, f"cardio.{name}").table
-        required_version = read_requirement(parties.store, f"cardio.{name}").version
-        return output, (table.pairs, table.site_effects, required_version)
-
     def features_of(name, arguments):
-        _, features = start(name, arguments)
-        return features
+        parties.parent(f"start {arguments} --name {name} --purpose why --yes")
+        table = read_settings(parties.store, f"cardio.{name}").table
+        return table.pairs, table.site_effects
 
-    # Each tuple is (table.pairs, table.site_effects, the version of fedbucket that the study requires).
-    all_features = ("auto", True, "0.4.0")
-    no_features = (False, False, "0.3.0")
-    assert features_of("whole", "new.toml") == all_features
-    assert features_of("old-draft", "federation.toml") == no_features
-    assert features_of("old-again", "--from old-draft") == no_features
-    assert features_of("count", "--from whole --set table.model=counts") == (False, False, "0.2.0")
-    # From here on, lyon's heartbeat reports a version that lacks both features.
-    with monkeypatch.context() as patch:
-        patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
-        parties.run("lyon", "client run client.toml --once")
-    output, features = start("reduced", "new.toml")
-    assert features == no_features
-    assert "leaves out pairwise interactions and the effect per site, which lyon (0.3.0) cannot run" in output
-    # A feature chosen with --set stays. Lyon must then upgrade anyway, so the pairs stay too.
-    output, features = start("insisted", "new.toml --set table.site_effects=true")
-    assert features == all_features
-    assert "must upgrade first: lyon (0.3.0)" in output
+    assert features_of("whole", "new.toml") == ("auto", True)
+    assert features_of("plain", "federation.toml") == (False, False)
+    assert features_of("plain-again", "--from plain") == (False, False)
+    assert features_of("count", "--from whole --set table.model=counts") == (False, False)
 
 
 @pytest.mark.lengthy

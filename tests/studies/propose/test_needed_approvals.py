@@ -1,17 +1,11 @@
 """How many members must approve a study, and how many absences a derived study allows."""
 
-from unittest.mock import patch
-
 import pytest
 
-from fedbucket.aggregator.studies import required_version
-from fedbucket.protocol.consortium.heartbeats import Presence
-from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.privacy.absence_cost import describe_needed_approvals
 from fedbucket.protocol.public import read_settings
 from fedbucket.studies.propose.needed_approvals import choose_approvals
-from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 from fedbucket.studies.propose.quorum_choice import choose_quorum, list_derived_quorums
 from fedbucket.studies.propose.study_request import StudyRequest
 from tests.support.studies.consortium import MASKED, Consortium
@@ -33,7 +27,7 @@ def test_the_default_is_the_quorum_and_half_of_the_absences(members, quorum, nee
     settings = choose_approvals(drafted, consortium.bucket)
     assert settings.needed_to_start == needed
     assert (settings.sha256 == drafted.sha256) == (needed == members)
-    assert (b"approvals" in settings.published) == (required_version(settings) == "0.11.0") == (needed < members)
+    assert (b"approvals" in settings.published) == (needed < members)
 
 
 def test_other_studies_keep_their_rule():
@@ -44,14 +38,6 @@ def test_other_studies_keep_their_rule():
     needed = [choose_approvals(settings, consortium.bucket).needed_to_start for settings in (exact, unmasked, demanded)]
     assert needed == [10, 6, 10]
     assert describe_needed_approvals(unmasked).startswith("6 of the 10 members must approve")
-
-
-@pytest.mark.parametrize("sections", [{}, MASKED], ids=["unmasked", "masked"])
-def test_an_older_member_never_weakens_a_demand_for_all(sections):
-    demanded = make_consortium(10).settings(quorum=8, terms={"approvals": "all"}, **sections)
-    liveness = Liveness(required_version(demanded), Presence(), {"site-00": Presence(version="0.10.0")})
-    adapted, _ = adapt_to_older_parties(demanded, liveness, chosen=())
-    assert adapted.needed_to_start == 10
 
 
 def test_a_proposed_study_keeps_needing_all():
@@ -93,7 +79,7 @@ def test_derived_studies_keep_their_share_of_absences_and_a_demand_for_all(tmp_p
         (17, 14, MASKED, 15, 12),
         (12, 11, MASKED, 11, 10),  # a chosen quorum keeps its share
         (10, 8, MASKED, 12, 9),  # the default of 10 would raise the ε if secure aggregation fails
-        (12, 10, MASKED | {"privacy": NO_PRIVACY}, 11, 10),  # a smaller one would hide each update among fewer
+        (12, 10, MASKED | {"privacy": NO_PRIVACY}, 11, 11),  # a repeated round would reveal an update
         (12, 7, {}, 9, 5),  # the default, a majority
         (12, 8, {}, 9, 8),
     ],
@@ -101,19 +87,6 @@ def test_derived_studies_keep_their_share_of_absences_and_a_demand_for_all(tmp_p
 def test_a_derived_quorum_suits_the_new_members(members, quorum, sections, new_members, new_quorum):
     earlier = make_consortium(members).settings(quorum=quorum, **sections)
     content = make_consortium(new_members).settings(quorum=new_members, **sections).model_dump(exclude_none=True)
-    quorums = list_derived_quorums(content, "derived", earlier, StudyRequest())
+    quorums = list_derived_quorums(content, "derived", earlier, StudyRequest(), None)
     plan = choose_quorum(content, "derived", quorums, masked=bool(sections))
     assert plan.settings.round.quorum == new_quorum
-
-
-@pytest.mark.lengthy
-def test_an_older_member_makes_all_approvals_necessary(tmp_path):
-    parties = Parties(tmp_path)
-    parties.invite()
-    sites = [f"site-{number}" for number in range(10)]
-    parties.admit(*sites)
-    with patch("fedbucket.protocol.consortium.heartbeats.__version__", "0.10.0"):
-        parties.poll(sites[0])
-    output = parties.parent("start federation.toml --name first --purpose Test --yes --set round.quorum=8")
-    assert "One refusal then ends it" in output
-    assert read_settings(parties.store, "cardio.first").needed_to_start == 10

@@ -1,20 +1,16 @@
 """A site with another unit or order of dates is warned, although the draft comes from another site's file."""
 
 import json
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.local.run import run_federation
-from fedbucket.protocol.consortium.liveness import Liveness
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FileFormat
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.studies.propose.disclosure import list_public_facts
-from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.formats.sources import Source
 from tests.support.data.site_tables import draft_study, join_notices, write_columns
@@ -58,13 +54,9 @@ def test_an_eightfold_size_warns_and_never_refuses(tmp_path, settings, factor, d
     assert list_doubts(tmp_path, settings.table, columns, columns={"share": {"factor": 1 / factor}}) == []
 
 
-def test_older_parties_get_neither_setting_and_the_grid_still_warns(tmp_path, settings):
-    liveness = Liveness(required_version="0.8.0", parent=SimpleNamespace(version="0.7.0"), members={})
-    reduced, (notice,) = adapt_to_older_parties(settings, liveness, ())
-    assert required_version(reduced) == "0.7.0"
-    assert "typical sizes" in notice.sentence
-    assert "lines without any value" in notice.sentence
-    (doubt,) = list_doubts(tmp_path, reduced.table, PILOT | {"days": PILOT["days"] // 30})
+def test_without_typical_sizes_the_grid_still_warns(tmp_path, settings):
+    table = settings.table.model_copy(update={"typical_sizes": {}})
+    (doubt,) = list_doubts(tmp_path, table, PILOT | {"days": PILOT["days"] // 30})
     assert "ends at 66, within the first step" in doubt
 
 

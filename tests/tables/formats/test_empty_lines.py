@@ -103,34 +103,15 @@ def test_a_divided_table_loses_its_empty_lines(tmp_path):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("knows_versions", [True, False])
-def test_a_study_from_an_older_draft_skips_them_or_warns(tmp_path, knows_versions):
+def test_a_study_from_a_hand_written_draft_skips_them(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("basel")
     with (tmp_path / "basel/rows.csv").open("a") as file:
         file.write(",\n" * 40)
-    if knows_versions:
-        parties.parent("parent run --once")
-        parties.run("basel", "client run client.toml --once")
     parties.parent("start federation.toml --name one --purpose Audit --statistics --set table.outcome_required=false")
-    assert read_settings(parties.store, "cardio.one").table.skip_empty_lines == knows_versions
-    assert ("The file has 40 of them" in parties.run("basel", "approve client.toml --show")) != knows_versions
-
-
-@pytest.mark.lengthy
-def test_start_can_be_repeated_once_the_versions_are_known(tmp_path):
-    parties = Parties(tmp_path)
-    parties.invite()
-    parties.admit("basel")
-    start = "start federation.toml --purpose Audit --statistics --name"
-    parties.parent(f"{start} early")
-    parties.parent("parent run --once")
-    parties.run("basel", "client run client.toml --once")
-    parties.parent(f"{start} late")
-    for name, skips in {"early": False, "late": True}.items():
-        assert "Proposed" in parties.parent(f"{start} {name}")
-        assert read_settings(parties.store, f"cardio.{name}").table.skip_empty_lines == skips
+    assert read_settings(parties.store, "cardio.one").table.skip_empty_lines
+    assert "The file has 40 of them" not in parties.run("basel", "approve client.toml --show")
 
 
 @pytest.mark.parametrize("remark", [[], [["", "checked"]]], ids=["without", "with"])

@@ -19,7 +19,6 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import FileFormat, Numeric
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.studies.create.trial import draft_trial
 from fedbucket.tables.checks.checking import check
 from fedbucket.tables.detect.numeric_dates import describe_numeric_dates
@@ -57,9 +56,6 @@ def test_a_duration_is_read_in_days_whatever_its_stored_unit(draft, tmp_path, un
     converted = Source.of(tmp_path / "a.parquet", FileFormat(columns={"stay": {"factor": 1e-9}}))
     assert read_split(converted, settings.table).training.values["stay"].tolist() == DAYS.tolist()
     assert 400 < settings.table.survival.grid[-1] < 800  # the time grid is in days too: the longest stay is 600
-    without_options = settings.table.model_copy(update={"skip_empty_lines": False, "typical_sizes": {}})
-    settings = settings.model_copy(update={"table": without_options})
-    assert required_version(settings) == "0.4.0"  # the first release that reads durations in days
 
 
 def test_older_study_reads_the_stored_unit_and_check_reports_it(draft, tmp_path):

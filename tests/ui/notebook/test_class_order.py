@@ -5,7 +5,6 @@ that the user names, as in "loan=bad", moves to the last column.
 """
 
 import json
-from types import SimpleNamespace
 
 import numpy as np
 import onnxruntime
@@ -14,8 +13,6 @@ import pytest
 
 import fedbucket
 from fedbucket.learners.prediction.onnx_export import to_onnx
-from fedbucket.protocol.consortium.liveness import Liveness
-from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 RATES = np.random.default_rng(0).uniform(0, 10, 600)
@@ -48,12 +45,3 @@ def test_every_output_lists_the_classes_alphabetically(kind):
         booster = xgboost.Booster(model_file=bytearray(model.to_xgboost()))
         assert json.loads(booster.attr("classes")) == ["bad", "good"]
         np.testing.assert_allclose(booster.inplace_predict(pd.DataFrame(CASES)), probabilities[:, 1], atol=1e-5)
-
-
-def test_an_older_party_changes_the_event_and_not_the_order():
-    """Version 0.4 always takes the last class as the event, so the study gives up its choice of the rarer class."""
-    settings = fedbucket.new(LOANS, sites=2, target="loan").settings
-    liveness = Liveness(required_version="0.5.0", parent=SimpleNamespace(version="0.4.0"), members={})
-    reduced, (notice,) = adapt_to_older_parties(settings, liveness, ())
-    assert reduced.table.classes == reduced.table.output_classes == ("bad", "good")
-    assert "rarer class" in notice.line

@@ -9,7 +9,6 @@ import click
 
 from fedbucket.deployment.self_hosted import deletion, retention
 from fedbucket.protocol.consortium.heartbeats import list_old_heartbeats
-from fedbucket.protocol.consortium.liveness import read_liveness
 from fedbucket.protocol.consortium.records import list_member_lists
 from fedbucket.protocol.keys import UnmaskRequest, consortium_of
 from fedbucket.protocol.notices import Notice
@@ -76,12 +75,6 @@ def _delete_study(parent: str, federation: str, yes: bool) -> None:
         remains.append(f"The final model inside {series(dependents)}: delete those studies too.")
     if plan.kept_updates and read_settings(store, name).secure_aggregation is None:
         remains.append("What the updates below reveal, within ε. They have no masks, and may give the final model.")
-    if consortium_of(name):
-        liveness = read_liveness(store, read_settings(store, name), required_version="0.6.0")
-        outdated = liveness.select_members(liveness.is_too_old)
-        if outdated:
-            sentence = "Before version 0.6.0, a site reports errors for a deleted study."
-            echo_notice(Notice("old-party", sentence, remedy=f"Let {series(outdated)} upgrade first."))
     contents = "its models, results and updates. A site that has not copied the final model yet will not get it."
     confirm_deletion(plan, store.url, contents, yes)
     deletion.delete_from_parent(store, plan)

@@ -13,12 +13,11 @@ from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import Origin
-from fedbucket.protocol.errors import FedbucketError, RequestError
+from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_toml
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.task_files import read_task_files
-from fedbucket.studies.members.liveness_text import ask_to_propose
 from fedbucket.studies.members.membership import find_consortium
 from fedbucket.studies.propose import proposing
 from fedbucket.studies.propose.derivation import read_final_model
@@ -50,7 +49,7 @@ _NO_INITIAL_WEIGHTS = (
     "pass --task for its initial weights, --init for given weights, or both to check the weights against the task. "
     "For a consortium's study, add --purpose"
 )
-_SHOWN_BEFORE_PUBLISHING = ("unlike-dictionary", "made-up-rows")
+_SHOWN_BEFORE_PUBLISHING = ("unlike-dictionary", "made-up-rows", "full-quorum")
 
 _MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.study_options, flags={})
 _PUBLISHING = [
@@ -66,7 +65,7 @@ _PUBLISHING = [
         help="Task file or folder, or `table`, that computes the initial weights here, or checks those of --init.",
     ),
     click.Option(["--init"], type=click.Path(exists=True, path_type=Path), help=INIT_HELP),
-    click.Option(["--yes"], is_flag=True, help="Publish without asking, also to members that may be too old."),
+    click.Option(["--yes"], is_flag=True, help="Publish without asking."),
     click.Option(["--verbose"], is_flag=True, help="Also print the rounds, the expected noise and the new objects."),
     click.Option(
         ["--event-rate"],
@@ -262,23 +261,15 @@ def _publish(parent: str, prepared: PreparedStudy, origin: Origin | None, yes: b
     """Show what becomes public, ask for confirmation if needed, and publish the study."""
     settings = prepared.settings
     model = prepared.model
-    outdated_members = list(prepared.outdated_members)
     echo_lines(format_disclosures(settings, proposing.list_facts_to_confirm(settings)))
     if verbose:
         echo_lines(format_details(settings, model))
 
-    if outdated_members:  # they may be too old for the study, so even a script must confirm, with --yes
-        has_question = True
-    else:
-        has_question = is_interactive() and prepared.needs_confirmation
-    must_ask = has_question and not yes
+    must_ask = is_interactive() and prepared.needs_confirmation and not yes
     if must_ask:
         verb = "propose" if settings.in_consortium else "start"
-        echo_lines(["", *format_proposal(f"About to {verb}", prepared, parent, origin)])
-        question = ask_to_propose(outdated_members) if outdated_members else "Publish this?"
-        if not is_interactive():
-            raise FedbucketError(f"nothing was published. {question} Confirm with --yes")
-        click.confirm(question, abort=True)
+        echo_lines(["", *format_proposal(f"About to {verb}", prepared, origin)])
+        click.confirm("Publish this?", abort=True)
     else:  # the summary comes after publishing, which is too late for these warnings
         early_notices = [notice for notice in prepared.notices if notice.code in _SHOWN_BEFORE_PUBLISHING]
         echo_lines(format_notices(early_notices))
@@ -294,4 +285,4 @@ def _publish(parent: str, prepared: PreparedStudy, origin: Origin | None, yes: b
     if must_ask:  # the summary has been printed already
         echo_lines(["", f"{action} {settings.name}"])
     else:
-        echo_lines(["", *format_proposal(action, prepared, parent, origin)])
+        echo_lines(["", *format_proposal(action, prepared, origin)])
