@@ -1,22 +1,13 @@
-"""Regenerate `fixtures/` from git: `python -m tests.compatibility.make_fixtures [COMMIT ...]`.
+"""Record the newest release in `fixtures/`, from git: `python -m tests.compatibility.make_fixtures`.
 
-Each commit is installed into a temporary folder and run on this environment's libraries. The fixtures of a commit are:
+The release is installed into a temporary folder and run on this environment's libraries. Its fixtures are:
 
-- `finished.zip`: a finished private run;
-- `interrupted.zip`, `interrupted-dp-sgd.zip`: private runs that were killed in round 1, with their ledgers;
-- `masked.zip`, where the commit has tables: a table federation with secure aggregation, killed in round 1;
-- `NAME-finished.zip`, `NAME-unfinished.zip`: one pair for each study in `table_studies.STUDIES`. The commits in
-  `TABLE_COMMITS` get these archives instead of the archives above;
-- `masked-dp-sgd.zip`, for release 0.3.0: DP-SGD with secure aggregation, killed in round 1;
-- `own-loop.zip`, `estimator.zip`, for 0.4.0: a custom-loop study and a pickled estimator, from `script_studies`;
-- `sampled-script.zip`, for 0.5.0: a script's study with sampled rounds, also from `script_studies`;
-- `self-tuning-finished.zip`, `self-tuning-unfinished.zip`, `deleted.zip`, for 0.6.0: further studies of scripts;
-- `scored-*.zip`, `absence-*.zip`, for 0.7.0: networks with a private score, and with a site that is skipped;
-- `named-*.zip`, for 0.8.0: a network with agreed columns and classes, its sites' comparisons and a model's origins;
-- `moments-*.zip`, for 0.10.0: a convolutional classifier that FedAvg trains with shared moments;
-- `weighted-*.zip`, `pretrained-*.zip`, for 0.11.0: FedAvg's version 1, with moment weights and with the plain mean;
-- `package.zip`, for the commits in `RELEASES`: the package, with which `test_mixed_versions` runs an old party;
-- `surface.json`: the names in the public interface (see `surface`), and the digests of some settings files.
+- `NAME-finished.zip`, `NAME-unfinished.zip`: one pair for each study in `table_studies.NEWEST_STUDIES`;
+- `package.zip`: the package, with which `test_mixed_versions` runs an old party;
+- `surface.json`: drafts of every kind from its `new`, each under its digest.
+
+The fixtures of earlier commits are stored data, and are not recorded again. `table_studies.STUDIES` lists their table
+studies, and the version of this file that added a fixture shows how it was made.
 
 Archives are compressed as a whole (`.zip.xz`), since they hold many similar files. Older ones are plain zip files.
 Data and keys are made up. Noise and keys come from the operating system, so the bytes differ each time.
@@ -32,13 +23,10 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from itertools import product
 from pathlib import Path
 from zipfile import ZipFile, ZipInfo
-
-import numpy as np
-import tomli_w
 
 from tests.compatibility import table_studies
 from tests.support.checkout import ROOT
@@ -46,45 +34,45 @@ from tests.support.checkout import ROOT
 FIXTURES = Path(__file__).with_name("fixtures")
 TASK_COMMITS = ("2dafca3", "857a6ba")
 TABLE_COMMITS = tuple(table_studies.STUDIES)
-COMMITS = TASK_COMMITS + TABLE_COMMITS
-RELEASES = {
-    "0.2.0": "92789b4a",
-    "0.3.0": "a625a72c",
-    "0.4.0": "26c7432b",
-    "0.5.0": "85da0f4a",
-    "0.6.0": "e24ba2ce",
-    "0.7.0": "af8bac87",
-    "0.8.0": "40daf8ca",
-    "0.9.0": "987c6d0a",
-    "0.10.0": "0bbc65ba9",
-    "0.11.0": "331e1eba2",
-}
-# Groups of archives from `script_studies`. The settings of each group's first study are stored with their digest.
-SCRIPT_STUDIES = {
-    RELEASES["0.4.0"]: [("own-loop", "estimator")],
-    RELEASES["0.5.0"]: [("sampled-script",)],
-    RELEASES["0.6.0"]: [("self-tuning-finished", "self-tuning-unfinished", "deleted")],
-    RELEASES["0.7.0"]: [("scored-finished", "scored-unfinished"), ("absence-finished", "absence-unfinished")],
-    RELEASES["0.8.0"]: [("named-finished", "named-unfinished")],
-    RELEASES["0.10.0"]: [("moments-finished", "moments-unfinished")],
-    RELEASES["0.11.0"]: [
-        ("weighted-finished", "weighted-unfinished"),
-        ("pretrained-finished", "pretrained-unfinished"),
-    ],
-}
+RELEASE = "0.12.0"
+RELEASE_COMMIT = "9effcb08d"
+COMMITS = (*TASK_COMMITS, *TABLE_COMMITS, RELEASE_COMMIT)
+# The runs of `TASK_COMMITS` have these clients, rounds and ε.
 CLIENTS = ("hospital-a", "hospital-b", "hospital-c")
 ROUNDS = 3
 EPSILON = 4.0
 
-GUARANTEE = {"epsilon": EPSILON, "delta": 1e-5}
-ORNSTEIN_UHLENBECK = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "clip_norm": 1.0} | GUARANTEE
-DP_SGD = {"mechanism": "dp-sgd", "sampling_probability": 0.2, "clip_norm": 1.0} | GUARANTEE
-# The commands whose JSON output `record_run` stores with each run.
+# The commands whose JSON output is stored with each of those runs.
 READERS = {
     "status": ("status", "run", "--json"),
     "verify": ("verify", "run", "--json"),
     "ledger": ("privacy", "ledger", "study/clients/hospital-a.toml", "--run", "run", "--json"),
 }
+_FILES = ("--from", "a.csv", "b.csv", "c.csv")
+_OUTCOME = ("--target", "outcome", *_FILES)
+# The options of `new` for further drafts, of which only the settings are recorded.
+DRAFTS = (
+    (),
+    ("--epsilon", "4"),
+    ("--epsilon", "4", "--mechanism", "dp-sgd"),
+    ("--epsilon", "4", "--protect", "client"),
+    ("--secure-aggregation",),
+    *(("--template", name) for name in ("image", "text", "lora-text", "sklearn")),
+    *(("--template", name, "--epsilon", "4") for name in ("image", "text", "lora-text")),
+    _OUTCOME,
+    (*_OUTCOME, "--no-privacy"),
+    ("--target", "days", *_FILES),
+    ("--target", "days", "--link", "log", "--exposure", "dose", *_FILES),
+    ("--target", "outcome", "--from", "classes.csv", "--sites", "3"),
+    *((*_OUTCOME, "--model", model, *privacy) for model in ("mlp", "logistic") for privacy in ((), ("--no-privacy",))),
+    (*_OUTCOME, "--model", "trees", "--no-privacy"),
+    _FILES,  # statistics
+    (*_FILES, "--no-privacy"),
+    *(
+        (*table_studies.MODELS[name][0], *_FILES)
+        for name in ("glm-linear", "glm-per-site-exact", "survival", "validation-exact", "validation-ranged")
+    ),
+)
 # Runs in every Python process of an interrupted run, and kills them all just before a round is closed.
 # A file store creates an object by linking it into place, so the hook watches the targets of `os.link`.
 KILL_SWITCH = """
@@ -99,11 +87,28 @@ sys.addaudithook(kill)
 
 
 def open_fixture(name):
-    """Return the archive with this name, such as "92789b4a/package"."""
+    """Return the archive with this name, such as "92789b4a/glm-finished"."""
     compressed = FIXTURES / f"{name}.zip.xz"
     if compressed.exists():
         return ZipFile(io.BytesIO(lzma.decompress(compressed.read_bytes())))
     return ZipFile(FIXTURES / f"{name}.zip")
+
+
+def unpack_study(name):
+    """Unpack a table study's archive into the working directory, and return what its version printed about it."""
+    with open_fixture(name) as content:
+        content.extractall()
+    for path in [*Path().glob("*/private"), *Path().glob("*/private/**/*")]:
+        path.chmod(0o700 if path.is_dir() else 0o600)
+    table_studies.relocate_members(table_studies.HERE, Path.cwd().as_uri())
+    return json.loads(Path("printed.json").read_text())
+
+
+def extract_release(folder):
+    """Unpack the newest release's package into `folder`, and return that folder."""
+    with open_fixture(f"{RELEASE_COMMIT}/package") as content:
+        content.extractall(folder)
+    return folder
 
 
 @contextmanager
@@ -182,101 +187,6 @@ for number in range({len(texts)}):
         return digests
 
 
-def federation(privacy, clients=CLIENTS, **sections):
-    """Return the content of a federation.toml."""
-    return {
-        "name": "study",
-        "rounds": ROUNDS,
-        "round": {"quorum": len(clients), "deadline": "2h"},
-        "train": {"learning_rate": 0.5},
-        "privacy": privacy,
-        "client": [{"id": client, "examples": 60} for client in clients],
-    } | sections
-
-
-def settings_variants():
-    """Return settings files with every mechanism, unit and strategy."""
-    strategies = [{"name": name} for name in ("fedavg", "fedavgm", "median")]
-    strategies += [{"name": name, "learning_rate": 0.05} for name in ("fedadam", "fedyogi", "fedadagrad")]
-    strategies += [{"name": name, "byzantine": 1} for name in ("trimmed-mean", "multi-krum")]
-    variants = [
-        federation(ORNSTEIN_UHLENBECK, [f"site-{n}" for n in range(5)], strategy=strategy) for strategy in strategies
-    ]
-    variants += [
-        federation(privacy) for privacy in (DP_SGD, ORNSTEIN_UHLENBECK | {"unit": "client"}, {"mechanism": "none"})
-    ]
-    validating = [{"id": client, "examples": 60, "validation_examples": 15} for client in CLIENTS]
-    variants.append(
-        federation(ORNSTEIN_UHLENBECK, metrics={"share": "noised", "noise_multiplier": 20.0}, client=validating)
-    )
-    return [tomli_w.dumps(variant) for variant in variants]
-
-
-def write_study(old, folder, settings):
-    """Create a study with the old version's `new`, and give it these settings.
-
-    Each budget equals the study's ε, so a round that was charged twice would exceed it.
-    """
-    old.fedbucket(folder, "new", "study")
-    study = folder / "study"
-    (study / "federation.toml").write_text(tomli_w.dumps(settings))
-    (study / "local.toml").write_text('test = "data/test.csv"\nbaselines = false\n')
-    for table in study.glob("data/*.csv"):  # keep the header and the 60 declared examples
-        table.write_text("".join(table.read_text().splitlines(keepends=True)[:61]))
-    agreement = {"federation": "study", "task": "../task.py", "mechanisms": [settings["privacy"]["mechanism"]]}
-    for client in CLIENTS:
-        client_settings = {
-            "id": client,
-            "data": f"../data/{client}.csv",
-            "agreement": [agreement | {"max_epsilon": EPSILON}],
-            "budget": {"unit": "example", "adjacency": "add-or-remove"} | GUARANTEE,
-        }
-        (study / f"clients/{client}.toml").write_text(tomli_w.dumps(client_settings))
-
-
-def write_masked_study(old, folder):
-    """Write a table federation with secure aggregation, as a user of that version would."""
-    random = np.random.default_rng(0)
-    study = folder / "study"
-    for client in CLIENTS:
-        doses = random.integers(5, 50, 120)
-        groups = random.choice(["oral", "injected"], 120)
-        rows = []
-        for dose, group in zip(doses, groups, strict=True):
-            outcome = "ill" if dose > random.normal(28, 6) else "well"
-            rows.append(f"{dose},{group},{outcome}\n")
-        (folder / f"{client}.csv").write_text("dose,route,outcome\n" + "".join(rows))
-    old.fedbucket(folder, "new", "study", "--from", *(f"{client}.csv" for client in CLIENTS))
-    (study / "local.toml").write_text("baselines = false\n")
-    add_masking(old, study)
-
-
-def add_masking(old, study):
-    settings = tomllib.loads((study / "federation.toml").read_text()) | {"rounds": ROUNDS, "secure_aggregation": {}}
-    settings["round"]["quorum"] = len(CLIENTS)
-    for entry in settings["client"]:
-        # `keygen` writes the private key, and prints the public key as a line of TOML.
-        entry |= tomllib.loads(old.fedbucket(study, "keygen", f"clients/{entry['id']}.key"))
-        path = study / f"clients/{entry['id']}.toml"
-        client_settings = tomllib.loads(path.read_text())
-        client_settings["agreement"][0]["key"] = f"{entry['id']}.key"
-        path.write_text(tomli_w.dumps(client_settings))
-    (study / "federation.toml").write_text(tomli_w.dumps(settings))
-
-
-def record_run(old, folder, archive, interrupted):
-    """Pin the settings, run the study, and archive the folder with the JSON that the version prints about it."""
-    (digest,) = old.digests([(folder / "study/federation.toml").read_text()])
-    for path in folder.glob("study/clients/*.toml"):
-        client_settings = tomllib.loads(path.read_text())
-        client_settings["agreement"][0]["settings_sha256"] = digest
-        path.write_text(tomli_w.dumps(client_settings))
-    old.fedbucket(folder, "run", "study/federation.toml", "--out", "run", interrupted=interrupted)
-    printed = {name: json.loads(old.fedbucket(folder, *words)) for name, words in READERS.items()}
-    (folder / "printed.json").write_text(json.dumps(printed, indent=1))
-    write_archive(old, folder, archive)
-
-
 def write_archive(old, folder, archive):
     with create_archive(archive) as content:
         for path in sorted(folder.rglob("*")):
@@ -311,68 +221,30 @@ def write_package(old, archive):
                 content.writestr(ZipInfo(path.relative_to(old.site_packages).as_posix()), path.read_bytes())
 
 
-def make_fixtures(commit, folder):
-    old = Version(commit, folder)
-    out = FIXTURES / commit
-    out.mkdir(parents=True, exist_ok=True)
-    surface = json.loads(old.python(folder, Path(__file__).with_name("surface.py"), old.source))
-    texts = settings_variants()
-    if commit in TABLE_COMMITS:
-        for name, state in product(table_studies.STUDIES[commit], ("finished", "unfinished")):
-            texts.append(record_table_study(old, folder / f"{name}-{state}", name, state, out))
-    else:
-        record_task_runs(old, folder, out, has_masking="fedbucket/keygen" in surface["commands"])
-    if commit == RELEASES["0.3.0"]:
-        record_masked_dp_sgd(old, folder / "masked-dp-sgd", out)
-        texts.append(build_prompted_settings())
-    for names in SCRIPT_STUDIES.get(commit, ()):
-        record_script_studies(old, folder, out, names)
-        texts.append((folder / names[0] / "study/federation.toml").read_text())
-    if commit in RELEASES.values():
-        write_package(old, out / "package.zip")
-    surface["digests"] = dict(zip(old.digests(texts), texts, strict=True))
-    (out / "surface.json").write_text(json.dumps(surface, indent=1) + "\n")
-
-
-def record_masked_dp_sgd(old, folder, out):
+def write_drafts(old, folder):
+    """Return the text of each of `DRAFTS`."""
     folder.mkdir()
-    write_study(old, folder, federation(DP_SGD))
-    add_masking(old, folder / "study")
-    record_run(old, folder, out / "masked-dp-sgd.zip", interrupted=True)
+    with chdir(folder):
+        table_studies.write_tables()
+    (folder / "score.toml").write_text(table_studies.SCORE)
+    (folder / "classes.csv").write_text(re.sub(r"(?m)^(4\d,.*,)ill$", r"\1critical", (folder / "a.csv").read_text()))
+    for number, options in enumerate(DRAFTS):
+        old.fedbucket(folder, "new", f"study-{number}", *map(str, options))
+    return [(folder / f"study-{number}/federation.toml").read_text() for number in range(len(DRAFTS))]
 
 
-def record_script_studies(old, folder, out, names):
-    for name in names:
-        (folder / name).mkdir()
-        old.python(folder / name, Path(__file__).with_name("script_studies.py"), name)
-        write_archive(old, folder / name, out / f"{name}.zip")
-
-
-def build_prompted_settings():
-    """Return the settings of a text study whose encoder has a prompt."""
-    with open_fixture("92789b4a/encoder-finished") as content:
-        settings = tomllib.loads(content.read("study/federation.toml").decode())
-    settings["table"]["encoder"]["prefix"] = "query: "
-    return tomli_w.dumps(settings)
-
-
-def record_task_runs(old, folder, out, has_masking):
-    studies = {
-        "finished": federation(ORNSTEIN_UHLENBECK, strategy={"name": "fedadam", "learning_rate": 0.05}),
-        "interrupted": federation(ORNSTEIN_UHLENBECK, strategy={"name": "fedavgm"}),
-        "interrupted-dp-sgd": federation(DP_SGD),
-    }
-    for name, settings in studies.items():
-        (folder / name).mkdir()
-        write_study(old, folder / name, settings)
-        record_run(old, folder / name, out / f"{name}.zip", interrupted=name != "finished")
-    if has_masking:
-        (folder / "masked").mkdir()
-        write_masked_study(old, folder / "masked")
-        record_run(old, folder / "masked", out / "masked.zip", interrupted=True)
+def make_fixtures(folder):
+    old = Version(RELEASE_COMMIT, folder)
+    out = FIXTURES / RELEASE_COMMIT
+    out.mkdir(parents=True, exist_ok=True)
+    write_package(old, out / "package.zip")
+    texts = write_drafts(old, folder / "drafts")
+    for name, state in product(table_studies.NEWEST_STUDIES, ("finished", "unfinished")):
+        texts.append(record_table_study(old, folder / f"{name}-{state}", name, state, out))
+    digests = dict(zip(old.digests(texts), texts, strict=True))
+    (out / "surface.json").write_text(json.dumps({"digests": digests}, indent=1) + "\n")
 
 
 if __name__ == "__main__":
-    for commit in sys.argv[1:] or COMMITS:
-        with tempfile.TemporaryDirectory() as temporary:
-            make_fixtures(commit, Path(temporary).resolve())
+    with tempfile.TemporaryDirectory() as temporary:
+        make_fixtures(Path(temporary).resolve())

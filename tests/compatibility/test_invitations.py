@@ -1,4 +1,4 @@
-"""A release reads the invitation of every default kind of study, or `invite` names the version that it needs."""
+"""The last release reads the invitation of every default kind of study, and `invite` says so."""
 
 import json
 import re
@@ -12,15 +12,14 @@ from fedbucket import new_from_model
 from fedbucket.protocol.consortium.invitations import Invitation, canonical_json_bytes, read_invitation
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidDocument
-from fedbucket.protocol.settings.releases import parse_version
-from tests.compatibility.make_fixtures import RELEASES, open_fixture
+from tests.compatibility.make_fixtures import RELEASE, extract_release
 from tests.compatibility.released_code import run_released
 from tests.compatibility.table_studies import MODELS, fedbucket, parent_url, write_draft, write_tables
 
 READER = """
 import pathlib, sys
-from fedbucket.exchange.errors import InvalidDocument
-from fedbucket.exchange.invitations import read_invitation
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.consortium.invitations import read_invitation
 for path in sys.argv[1:]:
     try:
         print(bool(read_invitation(pathlib.Path(path))))
@@ -29,7 +28,7 @@ for path in sys.argv[1:]:
 """
 OTHER_KINDS = {
     "task": ("--epsilon", 4),
-    "fedavg": (),
+    "fedavg": ("--no-privacy",),
     "dp-sgd": ("--epsilon", 4, "--mechanism", "dp-sgd"),
     "mlp": ("--model", "mlp", "--no-privacy", "--target", "outcome", "--from", "a.csv"),
     "numbers": ("--target", "days", "--from", "a.csv"),
@@ -52,27 +51,23 @@ def draft(kind):
 
 @pytest.fixture(scope="module")
 def stated_versions(tmp_path_factory):
-    """The version that `invite` names for each invitation, by its path. It names none if every release will do."""
+    """The version that `invite` names for each invitation, by its path."""
     pytest.importorskip("transformers")
     versions = {}
-    for kind in ["script", *OTHER_KINDS, *MODELS]:
+    for kind in ["script", *OTHER_KINDS, *(name for name in MODELS if name != "task-exact")]:
         with chdir(tmp_path_factory.mktemp(kind)):
             draft(kind)
             printed = fedbucket("invite", "study/federation.toml", "--parent", parent_url(), "--name", "grove")
             stated = re.search(r"needs fedbucket (\S+)", printed)
-            versions[Path("grove.invitation.json").resolve()] = parse_version(stated[1] if stated else "0.2.0")
+            versions[Path("grove.invitation.json").resolve()] = stated[1]
     return versions
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("version", RELEASES)
-def test_release_reads_an_invitation_unless_a_later_version_is_named(stated_versions, version, tmp_path):
-    with open_fixture(f"{RELEASES[version]}/package") as content:
-        content.extractall(tmp_path)
-    verdicts = run_released(tmp_path, "-c", READER, *stated_versions).split()
+def test_the_release_reads_every_invitation(stated_versions, tmp_path):
+    verdicts = run_released(extract_release(tmp_path), "-c", READER, *stated_versions).split()
     for (path, stated), verdict in zip(stated_versions.items(), verdicts, strict=True):
-        assert verdict == str(stated <= parse_version(version)), path
-        assert stated <= parse_version("0.6.0"), path
+        assert (stated, verdict) == (RELEASE, "True"), path
 
 
 @pytest.mark.parametrize(("is_intact", "remedy"), [(True, "needs a newer fedbucket"), (False, "Ask the coordinator")])

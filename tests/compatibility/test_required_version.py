@@ -1,4 +1,4 @@
-"""`required_version` finds the oldest release that can read a study's settings. The releases' code confirms it."""
+"""`required_version` finds the oldest release that can read a study's settings. The release's code confirms it."""
 
 import json
 from collections import ChainMap
@@ -11,17 +11,14 @@ import fedbucket
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.settings.releases import CONSTRAINTS, parse_version, read_schemas, required_version
-from tests.compatibility.make_fixtures import RELEASES, open_fixture
+from tests.compatibility.make_fixtures import RELEASE, extract_release
 from tests.compatibility.released_code import run_released
-from tests.support.studies.member_folders import PRIVACY
-from tests.support.studies.member_folders import TABLE as TODAYS_TABLE
+from tests.support.studies.member_folders import PRIVACY, TABLE
 
-TABLE = {name: value for name, value in TODAYS_TABLE.items() if name != "holdout"}  # a table that 0.2.0 can read
-# Released versions run this program, so it uses their module paths.
 READER = """
 import json, sys
-from fedbucket.exchange.errors import InvalidDocument
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.settings import FederationSettings
 for text in json.load(sys.stdin):
     try:
         print(bool(FederationSettings.from_bytes(text.encode(), "")))
@@ -38,42 +35,27 @@ BASE = {
     "study": {"purpose": "Why?", "members_sha256": "1" * 64},
     "client": [{"id": name, "examples": 400} for name in "abc"],
 }
-LABELLED = TABLE["columns"] | {"smoker": TABLE["columns"]["smoker"] | {"label": "Smokes"}}
-
-
-@pytest.fixture(scope="module", params=read_schemas())
-def version(request):
-    return request.param
 
 
 @pytest.fixture(scope="module")
-def released(version, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("released")
-    with open_fixture(f"{RELEASES[version]}/package") as content:
-        content.extractall(folder)
-    return folder
+def released(tmp_path_factory):
+    return extract_release(tmp_path_factory.mktemp("released"))
 
 
 def settings_with(**sections):
     return validate(FederationSettings, BASE | sections, "test")
 
 
-@pytest.mark.parametrize(
-    "table",
-    [
-        {"noun": "patient"},
-        {"columns": LABELLED},
-        {"holdout": "secret"},
-        {"model": "glm", "glm": {"main_input": "smoker", "family": "binomial"}},
-    ],
-)
-def test_a_new_setting_or_value_needs_a_later_version(table):
+def test_every_study_needs_at_least_the_last_release():
+    assert list(read_schemas()) == [RELEASE]
+    assert required_version(settings_with()) == RELEASE
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+def test_the_table_of_an_embedded_model_counts_too():
     plain = settings_with()
-    assert required_version(plain) == "0.2.0"
-    newer = settings_with(table=TABLE | table, privacy={"mechanism": "none"})
-    assert required_version(newer) == "0.3.0"
-    # A validation study embeds another study's model, whose [table] the members must be able to read too.
-    assert required_version(plain, embedded_tables=[newer.table]) == "0.3.0"
+    later = plain.table.model_copy(update={"method": 99})
+    assert required_version(plain, embedded_tables=[later]) == fedbucket.__version__
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
@@ -118,12 +100,12 @@ def test_every_keyword_of_the_schemas_is_evaluated():
 
 
 @pytest.mark.lengthy
-def test_a_release_has_its_schema_and_this_version_is_later(released, version):
-    assert version == run_released(released, "-c", "import fedbucket; print(fedbucket.__version__)").strip()
+def test_a_release_has_its_schema_and_this_version_is_later(released):
+    assert run_released(released, "-c", "import fedbucket; print(fedbucket.__version__)").strip() == RELEASE
     script = Path(__file__).with_name("released_schema.py")
     printed_schema = json.loads(run_released(released, script))
-    assert printed_schema == read_schemas()[version]
-    assert parse_version(fedbucket.__version__) > parse_version(version)
+    assert printed_schema == read_schemas()[RELEASE]
+    assert parse_version(fedbucket.__version__) > parse_version(RELEASE)
 
 
 def list_features():
@@ -187,14 +169,12 @@ def combinations():
 
 
 @pytest.mark.lengthy
-def test_required_version_agrees_with_each_release(released, version, combinations):
-    """If this fails, a rule between settings was relaxed: add it to `RELAXED_RULES`."""
+def test_required_version_agrees_with_the_release(released, combinations):
+    """If this fails, a rule between settings was relaxed: teach `required_version` about it."""
     assert {study.privacy.mechanism for study in combinations} >= {"none", "dp-sgd", "ornstein-uhlenbeck"}
     texts = [study.to_bytes().decode() for study in combinations]
     verdicts = run_released(released, "-c", READER, given=json.dumps(texts)).split()
     assert "True" in verdicts
-    if version != list(RELEASES)[-1]:  # only the newest release may be able to read every combination
-        assert "False" in verdicts
     for settings, text, verdict in zip(combinations, texts, verdicts, strict=True):
-        should_be_readable = parse_version(required_version(settings)) <= parse_version(version)
+        should_be_readable = required_version(settings) == RELEASE
         assert verdict == str(should_be_readable), text
