@@ -171,7 +171,7 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
         raise ConsentRefused(
             f"{settings.name} {problem}, and {member.id} accepts only {list(accepted_mechanisms)} (`mechanisms` in "
             "[[consortium]] of client.toml). Nothing was sent: decline the study with the code `privacy`, or change "
-            "that setting"
+            "that setting, as `fedbucket join --no-require-dp` does"
         )
     # A study that samples rows in each round states both its noise and its ε. Recompute ε from the noise.
     false_claims = "; ".join(list_false_claims(settings))

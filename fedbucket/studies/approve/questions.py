@@ -21,6 +21,9 @@ ASK_FOR_FINGERPRINT = (
 ASK_TO_REQUIRE_PRIVACY = (
     "Accept only studies with differential privacy? Then a study without it cannot be approved by mistake"
 )
+ASK_TO_JOIN_WITHOUT_PRIVACY = (
+    "Without --budget, you can approve only studies without differential privacy. Accept those?"
+)
 ASK_FOR_MIN_ROWS = (
     "In a study without differential privacy, how many persons must each group have at least? You then refuse a study "
     "with a smaller group. 0 sets no minimum"

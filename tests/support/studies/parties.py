@@ -86,8 +86,10 @@ class Parties:
         return self.root / (folder or client) / f"{client}.card.json"
 
     def admit(self, *clients):
+        """Admit these clients. One that has not joined yet also accepts studies without privacy."""
         for client in clients:
-            self.join(client)
+            has_joined = (self.root / client / "client.toml").exists()
+            self.join(client, "" if has_joined else "--no-require-dp")
         card_paths = [str(self.card(client)) for client in clients]
         return self.parent("admit " + " ".join(card_paths))
 
