@@ -1,4 +1,4 @@
-"""Measure the test accuracy of the settings that `fedbucket new --epsilon 4` writes, with 3 and 10 sites.
+"""Measure the test accuracy of the settings that `fedbucket new` writes, with 3 and 10 sites.
 
     python -m benchmarks.templates [CASE]... [--sites 10] [--runs 3]
 

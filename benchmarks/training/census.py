@@ -163,7 +163,7 @@ def create_study(folder: Path, examples: int, *options: str) -> Path:
 def trains(name: str, is_private: bool) -> bool:
     """Return whether a run of two rounds succeeds, and its final model loads."""
     with TemporaryDirectory() as folder:
-        options = ["--epsilon", "4"] if is_private else []
+        options = [] if is_private else ["--no-privacy", "--no-secure-aggregation"]
         study = create_study(Path(folder), _ROWS, *options)
         (study / "task.py").write_text((_TASKS / f"{name}.py").read_text())
         (study / "_rows.py").write_text((_TASKS / "_rows.py").read_text())

@@ -27,7 +27,7 @@ def read_starter() -> tuple[dict[str, Rows], Rows]:
         return inputs, labels
 
     with TemporaryDirectory() as folder:
-        new_federation(Path(folder, "demo"))
+        new_federation(Path(folder, "demo"), epsilon=None, masked=False)
         data = Path(folder, "demo", "data")
         sites = {file.stem: read(file, "train") for file in sorted(data.glob("hospital-*.csv"))}
         return sites, read(data / "test.csv", "test")

@@ -62,9 +62,9 @@ class Case(NamedTuple):
 
 
 _FUNCTION_CASES = {
-    "masked": Case(("--secure-aggregation",)),
-    "masked-azure": Case(("--secure-aggregation",), "az://emulator/"),
-    "unmasked": Case(()),
+    "masked": Case(("--no-privacy",)),
+    "masked-azure": Case(("--no-privacy",), "az://emulator/"),
+    "unmasked": Case(("--no-privacy", "--no-secure-aggregation")),
     "private": Case(("--epsilon=4",)),
     "dp-sgd": Case(("--epsilon=4", "--mechanism=dp-sgd")),
 }

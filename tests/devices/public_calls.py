@@ -454,7 +454,10 @@ def run_starter(folder, device, *options, baselines=False):
 
 @pytest.mark.parametrize("baselines", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_starter_task(gpu, tmp_path, baselines):
-    compare_with_cpu(gpu, lambda device: run_starter(tmp_path, device, baselines=baselines))
+    compare_with_cpu(
+        gpu,
+        lambda device: run_starter(tmp_path, device, "--no-privacy", "--no-secure-aggregation", baselines=baselines),
+    )
 
 
 def test_private_starter_task(cuda, tmp_path):

@@ -39,7 +39,7 @@ def test_every_command_has_its_help(name):
     assert command.get_help(click.Context(command, info_name=name)).startswith(f"Usage: {name} ")
 
 
-@pytest.mark.parametrize("options", ["--epsilon 4", ""], ids=["private", "fedavg"])
+@pytest.mark.parametrize("options", ["", "--no-privacy"], ids=["private", "fedavg"])
 def test_a_rehearsal_learns(options, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

@@ -122,14 +122,14 @@ def test_the_sdist_has_the_changelog_and_no_test(tmp_path):
 def test_one_installation_covers_the_next_step(install):
     base = install(NO_EXTRAS)
     (base.folder / "all.csv").write_text("age,died\n" + "".join(f"{20 + row % 61},{row % 2}\n" for row in range(900)))
-    assert "fedbucket[local]" in base.fedbucket("new", "private", "--epsilon", "4", fails=True)
+    assert "fedbucket[local]" in base.fedbucket("new", "private", fails=True)
     assert "fedbucket[tables]" in base.fedbucket("new", "table", "--sites", "3", "--from", "all.csv", fails=True)
-    base.fedbucket("new", "unmasked")
+    base.fedbucket("new", "unmasked", "--no-privacy", "--no-secure-aggregation")
     assert "fedbucket[emulators,local]" in base.fedbucket("emulate", "unmasked/federation.toml", fails=True)
 
 
 @pytest.mark.usual_installation
 def test_error_names_the_emulators_extra(install):
     base = install(NO_EXTRAS)
-    base.fedbucket("new", "emulated")
+    base.fedbucket("new", "emulated", "--no-privacy", "--no-secure-aggregation")
     assert "fedbucket[emulators]" in base.fedbucket("run", "emulated/federation.toml", "--emulators", fails=True)

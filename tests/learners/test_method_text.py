@@ -33,7 +33,7 @@ def test_paragraph_describes_the_steps_and_the_noise(tmp_path, mechanism, sites,
 
 @pytest.mark.parametrize(
     ("options", "method"),
-    [({}, "(FedAvg)"), ({"epsilon": 4.0, "mechanism": "dp-sgd"}, "averaging the sites' noised updates")],
+    [({"epsilon": None}, "(FedAvg)"), ({"epsilon": 4.0, "mechanism": "dp-sgd"}, "averaging the sites' noised updates")],
 )
 def test_only_training_without_privacy_is_called_fedavg(tmp_path, options, method):
     new_federation(tmp_path / "study", sites=3, **options)

@@ -26,7 +26,7 @@ ROSTER = ["hospital-a", "hospital-b", "hospital-c"]
 
 def start_sites(folder: Path, task_code: str = "") -> LocalSites:
     """Return the sites of a new study that has only its initial model. `task_code` is appended to its task."""
-    new_federation(folder / "clinic")
+    new_federation(folder / "clinic", epsilon=None, masked=False)
     for name, text in {"task.py": task_code, "local.toml": FAST_BASELINES}.items():
         path = folder / "clinic" / name
         path.write_text(path.read_text() + text)
@@ -81,7 +81,7 @@ def test_clients_without_held_out_rows_use_the_test_set(tmp_path: Path) -> None:
 
 @pytest.mark.lengthy
 def test_baselines_can_be_trained_later(tmp_path: Path) -> None:
-    new_federation(tmp_path / "clinic")
+    new_federation(tmp_path / "clinic", epsilon=None, masked=False)
     settings = tmp_path / "clinic" / "federation.toml"
     local = tmp_path / "clinic" / "local.toml"
     local.write_text(local.read_text() + FAST_BASELINES)
@@ -104,7 +104,7 @@ def test_rows_on_which_a_metric_fails_are_logged_and_skipped(tmp_path: Path, cap
 @pytest.mark.usefixtures("one_thread")
 def test_dp_sgd_baseline_uses_the_expected_batch_size(tmp_path: Path) -> None:
     """The task's loss reports the batch size by raising an error."""
-    new_federation(tmp_path / "clinic")
+    new_federation(tmp_path / "clinic", epsilon=None, masked=False)
     with (tmp_path / "clinic/task.py").open("a") as task:
         task.write("\ndef loss(output, target):\n    raise ValueError(f'a batch of {len(target)} rows')\n")
     privacy = {"mechanism": "dp-sgd", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}

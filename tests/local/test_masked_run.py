@@ -29,7 +29,7 @@ def run_to_end(folder: Path, out: str, *options: str) -> bytes:
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, bytes]:
     """Return the folder of a study with secure aggregation and no DP, and the final model of an undisturbed run."""
     folder = tmp_path_factory.mktemp("masked")
-    new_federation(folder / "clinic")
+    new_federation(folder / "clinic", epsilon=None, masked=False)
     settings = folder / "clinic" / "federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {ROUNDS}"))
     (folder / "clinic" / "local.toml").write_text("baselines = false\n")

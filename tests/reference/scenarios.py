@@ -124,7 +124,7 @@ def task(options, transcript):
 
 
 def strategies(transcript):
-    transcript.run("new study --template sklearn --sites 5")
+    transcript.run(f"new study --template sklearn --sites 5 {_PLAIN}")
     shorten_study(rounds=2)
     for name, options in _STRATEGIES.items():
         changes = f"--set round.quorum=5 --set strategy.name={name} {options}"
@@ -269,7 +269,7 @@ _PLAIN = "--no-privacy --no-secure-aggregation"
 TORCH_SCENARIOS = {
     "torch-table": partial(prediction, "dose route weight outcome", "--model logistic"),
     "torch-table-exact": partial(prediction, "dose route weight pressure", f"--model mlp {_PLAIN}"),
-    "torch-exact": partial(task, ""),
+    "torch-exact": partial(task, _PLAIN),
     "torch-ou": partial(task, "--epsilon 4"),
     "torch-dp-sgd": partial(task, "--epsilon 4 --mechanism dp-sgd"),
     "own-loop-torch": partial(own_loop, "--protect example", train_privately),
@@ -300,7 +300,7 @@ SCENARIOS = {
     "statistics-exact": partial(statistics, "--no-privacy"),
     "validation": partial(validation, "--no-per-site"),
     "validation-exact": partial(validation, "--no-privacy --by route"),
-    "numpy-task": partial(task, "--template sklearn"),
+    "numpy-task": partial(task, f"--template sklearn {_PLAIN}"),
     "strategies": strategies,
     "own-loop": partial(own_loop, "", submit_weights),
     "python-api": python_api,

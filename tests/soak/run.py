@@ -49,7 +49,7 @@ class Setup:
 
 def run_undisturbed(folder: Path, rounds_: int) -> Setup:
     """Run three hospitals in one process, without differential privacy, to get the expected models."""
-    new_federation(folder / NAME)
+    new_federation(folder / NAME, epsilon=None, masked=False)
     settings = folder / NAME / "federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {rounds_}"))
     (folder / NAME / "local.toml").write_text("baselines = false\n")

@@ -16,19 +16,19 @@ _DOTTED_NAME = r"[\w.-]+"  # such as "table.columns.age"
 _OPENING_BRACKETS = r"\[\[?"  # "[" or "[["
 _SECTION = re.compile(rf"\s*({_OPENING_BRACKETS})\s*({_DOTTED_NAME})\s*\]")  # such as "[privacy]" or "[[client]]"
 _KEY = re.compile(rf"\s*({_DOTTED_NAME})\s*=")  # such as "epsilon ="
-_NO_PRIVACY = """privacy: is missing: every study must choose a mechanism. To turn differential privacy off:
-
-    [privacy]
-    mechanism = "none"
-
-  or, for differential privacy that protects each example:
+_NO_PRIVACY = """privacy: is missing: every study must choose a mechanism. To protect each example:
 
     [privacy]
     mechanism = "ornstein-uhlenbeck"
     unit = "example"
-    epsilon = 8.0
+    epsilon = 4.0
     delta = 1e-5
     clip_norm = 1.0
+
+  or, to turn differential privacy off:
+
+    [privacy]
+    mechanism = "none"
 """
 
 

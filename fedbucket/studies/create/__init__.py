@@ -13,7 +13,7 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import check_identifier
 from fedbucket.studies.create.builder import Outline, build_federation
 from fedbucket.studies.create.methods import LOCAL_SGD, Method, StudyOptions, choose_method
-from fedbucket.studies.create.protection import format_client, generate_keys, write_keys
+from fedbucket.studies.create.protection import DEFAULT_EPSILON, format_client, generate_keys, write_keys
 from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SET, TaskTemplate, make_patients
 
 DEFAULT_SITES = 3
@@ -28,26 +28,27 @@ _BY_STRAIN = "sees one strain of an infection, and the test set has all three st
 def new_federation(
     path: Path,
     template: TaskTemplate | None = None,
-    epsilon: float | None = None,
+    epsilon: float | None = DEFAULT_EPSILON,
     mechanism: str | None = None,
     sites: int = DEFAULT_SITES,
     sampling_probability: float | None = None,
+    masked: bool | None = None,
 ) -> list[Path]:
     """Write a federation folder at `path`, and return its files. The federation gets the folder's name.
 
     Args:
         template: an entry of `TEMPLATES`; None for a small PyTorch model of tables.
-        epsilon: the privacy loss for one example, at δ = 1e-5; None for no differential privacy. A private study with
-            at least three sites also gets secure aggregation.
+        epsilon: the privacy loss for one example, at δ = 1e-5; None for no differential privacy.
         mechanism: "ornstein-uhlenbeck" or "dp-sgd"; None for the template's default.
         sites: how many clients share the synthetic examples.
         sampling_probability: the share of the examples in each private step; None for the default.
+        masked: whether to use secure aggregation; None uses it from three sites on.
 
     Raises:
         SettingsError: the folder exists, its name is not a valid federation name, `epsilon` is too small, or the
             template does not support differential privacy.
     """
-    options = StudyOptions(epsilon, mechanism=mechanism, sampling_probability=sampling_probability)
+    options = StudyOptions(epsilon, mechanism=mechanism, masked=masked, sampling_probability=sampling_probability)
     return write_task_study(path, template, options, sites)
 
 

@@ -4,7 +4,7 @@ A *card* is a JSON file from a site's `terraform output`. It names the site's *i
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,18 +19,18 @@ from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
 _PLACEHOLDER_EXAMPLES = 100
 
 
-def deployed_federation(
-    path: Path, cards: Path, options: StudyOptions | None = None, examples: Mapping[str, int] | None = None
-) -> Path:
+def deployed_federation(path: Path, cards: Path, options: StudyOptions, examples: Mapping[str, int]) -> Path:
     """Write federation.toml into the new folder `path`, and return that file. The federation gets the folder's name.
 
     Args:
         cards: a folder with one card per client, named after the client's id, such as hospital-a.json. The cards
             give the roster and each client's inbox.
-        examples: the clients' numbers of examples, as far as they are known.
+        examples: the clients' numbers of examples. Without privacy per example, a placeholder stands in for one
+            that is missing.
 
     Raises:
-        SettingsError: the folder exists, its name is invalid, or a card is invalid or has another client's name.
+        SettingsError: the folder exists, its name is invalid, a card is invalid or has another client's name, or a
+            number of examples is missing.
     """
     check_identifier(path.name)
     if path.exists():
@@ -40,17 +40,26 @@ def deployed_federation(
         raise SettingsError(str(cards), ["expected the sites' cards, each named after its site: hospital-a.json"])
     for client in inboxes:
         check_identifier(client)
-    examples = dict.fromkeys(inboxes, _PLACEHOLDER_EXAMPLES) | dict(examples or {})
     unknown = sorted(examples.keys() - inboxes.keys())
     if unknown:
         raise SettingsError("--client", [f"expected a site with a card in {cards}, got {unknown[0]!r}"])
-    options = options or StudyOptions()
+    if options.epsilon is not None and options.unit != "client":
+        _require_sizes([client for client in inboxes if client not in examples])
+    examples = dict.fromkeys(inboxes, _PLACEHOLDER_EXAMPLES) | dict(examples)
     method = choose_method(options, LOCAL_SGD, PRIVATE_WITHOUT_TEMPLATE)
     outline = Outline(path.name, examples, method, quorum=min(MIN_QUORUM, len(inboxes)), inboxes=inboxes)
     text, _ = build_federation(outline, options)
     path.mkdir(parents=True)
     (path / "federation.toml").write_text(text, encoding="utf-8")
     return path / "federation.toml"
+
+
+def _require_sizes(clients_without_size: Sequence[str]) -> None:
+    if not clients_without_size:
+        return
+    flags = " ".join(f"--client {client}=EXAMPLES" for client in clients_without_size)
+    reason = "with differential privacy, a site refuses to train on more examples than the study declares"
+    raise SettingsError("--client", [f"is missing: {reason}. Add {flags}, each rounded up"])
 
 
 def _read_inbox(card: Path) -> str | None:

@@ -10,7 +10,7 @@ _MICRO_BATCH = 256  # bounds the memory of a full-batch step
 _LOCAL_METHODS = {"adamw": LOCAL_ADAMW, "sgd": LOCAL_SGD}
 _NEEDS_NO_EPSILON = (
     "local epochs have no noise: pass epsilon=None. For several private steps per round, use a task with DP-SGD: "
-    "`fedbucket new STUDY --epsilon 4 --mechanism dp-sgd`"
+    "`fedbucket new STUDY --mechanism dp-sgd`"
 )
 
 

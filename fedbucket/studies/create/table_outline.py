@@ -58,8 +58,6 @@ def outline_table_study(
     examples: Mapping[str, int],
     method: Method,
     public_keys: Mapping[str, str],
-    *,
-    is_masking_optional: bool,
 ) -> Outline:
     """Return the outline of a study with the proposed schema."""
     table = proposal.table
@@ -72,7 +70,6 @@ def outline_table_study(
         method,
         quorum,
         public_keys,
-        is_masking_optional,
         fallback_quorum=None if kind_named(table.model).keeps_full_quorum else quorum,
         table=format_table_section(table, proposal.ignored),
     )

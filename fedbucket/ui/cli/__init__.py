@@ -222,7 +222,7 @@ def main(context: click.Context) -> None:
       fedbucket new study --from a.csv b.csv c.csv --target COLUMN
       fedbucket run study/federation.toml
 
-    Without tables, `fedbucket new study --epsilon 4` writes a private PyTorch example.
+    Without tables, `fedbucket new study` writes a private PyTorch example.
 
     Commands and settings call a site "client", the coordinator "parent", and a study "federation".
     """

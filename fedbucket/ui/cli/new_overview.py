@@ -22,16 +22,16 @@ Examples:
   fedbucket new study --from a.csv b.csv --text note --target diagnosis
   fedbucket new study --from a b c --images
   # A PyTorch task to edit, with synthetic data
-  fedbucket new study --template image --epsilon 4
+  fedbucket new study --template image
   # Initial weights, which each site trains with its own script
-  fedbucket new study --weights initial.npz --sites 3
+  fedbucket new study --weights initial.npz --sites 3 --no-privacy
 
 What ε protects, at δ = 1e-5:
   With --from     One row, or one person if a column identifies persons. The
                   default is ε = 4. --model trees has no privacy.
-  In a task       One example. Without --epsilon, there is no privacy.
-  With --weights  A whole site or, with --protect example, one example. Without
-                  --epsilon, there is no privacy.
+  In a task       One example. The default is ε = 4.
+  With --weights  A whole site: choose --epsilon or --no-privacy, as for
+                  scikit-learn. With --protect example, as in a task.
 
 Main options:
   --from TABLE…            Files, folders or bucket URLs, one per site.

@@ -135,6 +135,8 @@ def test_the_manual_gives_the_noise_that_new_computes(tmp_path, sites):
 )
 def test_new_refuses_unusable_options_and_leaves_no_folder(tmp_path, options):
     np.savez("initial.npz", **INITIAL)
+    if "--epsilon" not in options:
+        options += " --no-privacy"
     assert run("new", "loop", "--weights", "initial.npz", *options.split()).exit_code in {1, 2}
     assert not (tmp_path / "loop").exists()
 

@@ -90,7 +90,9 @@ def test_a_site_saves_the_adapter(guide, tmp_path, privacy, capsys):
 
 
 def test_a_trainer_submits_a_model_with_tied_embeddings(guide, tmp_path):
-    run_successfully("new", "loop", "--weights", "base/model.safetensors", "--client", "north=32", "--rounds", 2)
+    run_successfully(
+        "new", "loop", "--weights", "base/model.safetensors", "--client", "north=32", "--rounds", 2, "--no-privacy"
+    )
     model = transformers.AutoModelForCausalLM.from_pretrained("base")
     examples = [guide["encode"](text) for text in TEXTS]
     before = measure_loss(model, examples)

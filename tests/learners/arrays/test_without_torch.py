@@ -50,7 +50,7 @@ def cli(*words):
     return done.stdout
 """
 RUN = """
-cli("new", "risk", "--template", "sklearn")
+cli("new", "risk", "--template", "sklearn", "--no-privacy", "--no-secure-aggregation")
 cli("run", "risk/federation.toml", "--rounds", "4", "--out", "run")
 model = fedbucket.load("run/model.safetensors", "risk/task.py")
 print(json.dumps(model.predict([[-2, 0, 0, 0, 0, 0, 0, 2], [2, 0, 0, 0, 0, 0, 0, -2]]).tolist()))
@@ -87,7 +87,7 @@ def run_without_torch(folder, script):
 
 
 def write_template(folder, rounds, private=False):
-    new_federation(folder, TEMPLATES["sklearn"])
+    new_federation(folder, TEMPLATES["sklearn"], epsilon=None, masked=False)
     settings = (folder / "federation.toml").read_text().replace("rounds = 10", f"rounds = {rounds}")
     if private:
         terms = 'unit = "client"\nepsilon = 1000\ndelta = 1e-5\n'

@@ -111,7 +111,7 @@ def test_run_holds_at_most_two_copies_of_a_large_base(tmp_path):
         alive_counts.append(len(alive))
         return module
 
-    new_federation(tmp_path / "study")
+    new_federation(tmp_path / "study", epsilon=None, masked=False)
     changes = {"rounds": 2, "train.local_epochs": 1, "train.batch_size": 96}
     gc.disable()  # only fedbucket's own calls of `gc.collect` may free a model
     try:

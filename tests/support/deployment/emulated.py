@@ -14,7 +14,7 @@ needs_azurite = pytest.mark.skipif(emulation.find_azurite() is None, reason="Azu
 
 def federation(folder: Path, rounds: int) -> Path:
     """Write a federation of three hospitals without DP or baselines, and return its settings file."""
-    new_federation(folder / "trial")
+    new_federation(folder / "trial", epsilon=None, masked=False)
     settings = folder / "trial" / "federation.toml"
     local = folder / "trial" / "local.toml"
     settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {rounds}"))

@@ -25,7 +25,12 @@ def run_successfully(*arguments):
 
 
 def create(folder, *options, initial=INITIAL):
-    """Create the files of the federation "loop" in `folder`, and return the output of `fedbucket new`."""
+    """Create the files of the federation "loop" in `folder`, and return the output of `fedbucket new`.
+
+    Without `--epsilon`, it has no noise, and secure aggregation only if an option asks for it.
+    """
+    if not any(str(option).startswith("--epsilon") for option in options):
+        options = ("--no-privacy", "--no-secure-aggregation", *options)  # a later flag overrides an earlier one
     np.savez(folder / "initial.npz", **initial)
     clients = [f"--client={client}={examples}" for client, examples in EXAMPLES.items()]
     return run_successfully(

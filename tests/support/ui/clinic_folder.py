@@ -18,7 +18,7 @@ RunCli = Callable[..., str]
 def clinic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A new federation of two rounds in the current folder, without baselines."""
     monkeypatch.chdir(tmp_path)
-    new_federation(tmp_path / "clinic")
+    new_federation(tmp_path / "clinic", epsilon=None, masked=False)
     change(tmp_path / "clinic/federation.toml", "rounds = 20", "rounds = 2")
     change(tmp_path / "clinic/local.toml", "split =", "baselines = false\nsplit =")
     return tmp_path / "clinic"

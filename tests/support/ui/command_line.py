@@ -32,11 +32,11 @@ def fedbucket(*arguments: object, cwd: Path, status: int = 0) -> subprocess.Comp
 
 
 def new_federation(folder: Path, **changes: str) -> Path:
-    """Write a federation with few rounds and without baselines, and return the path of its federation.toml.
+    """Write a federation with few rounds, no protection and no baselines, and return its federation.toml.
 
     Each keyword argument `old="new"` replaces the text "old" with "new" in that file.
     """
-    fedbucket("new", "clinic", cwd=folder)
+    fedbucket("new", "clinic", "--no-privacy", "--no-secure-aggregation", cwd=folder)
     path = folder / "clinic" / "federation.toml"
     text = path.read_text().replace("rounds = 20", f"rounds = {ROUNDS}")
     for old, new in changes.items():

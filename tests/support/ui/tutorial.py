@@ -27,7 +27,7 @@ def shorten_studies(page):
     page = page.replace("the study finds its own clip norm and learning rates", "a fixed clip norm of 1")
     # After two rounds, the noise decides at how many sites the federated model is significantly better.
     page = re.sub(r"By accuracy, .*\nat all three sites\.\n", "", page)
-    return page.replace("$ fedbucket new demo\n", f"$ fedbucket new demo\n$ {edit}\n")
+    return page.replace("$ fedbucket new demo --no-privacy\n", f"$ fedbucket new demo --no-privacy\n$ {edit}\n")
 
 
 def list_missing(shown, output):

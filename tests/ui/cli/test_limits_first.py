@@ -49,7 +49,7 @@ def run_capped(*arguments):
 def client(tmp_path):
     """The settings of a client that has fetched a model of three weights."""
     np.savez("initial.npz", w=np.zeros(3, np.float32))
-    run("new", "loop", "--weights", "initial.npz", "--client", "north=300", "--client", "south=200")
+    run("new", "loop", "--weights", "initial.npz", "--client", "north=300", "--client", "south=200", "--no-privacy")
     bucket = (tmp_path / "bucket").as_uri()
     started = run("start", "loop/federation.toml", "--parent", bucket, "--yes").output
     digest = re.search("[0-9a-f]{64}", started)[0]
@@ -75,7 +75,7 @@ def test_an_archive_of_another_shape_is_not_expanded(client):
     assert "expected (3,)" in run_capped("client", "submit", client, "trained.npz")
     # `new` has no agreed shape to compare with, so it tries to load the array.
     assert "does not fit into memory" in run_capped(
-        "new", "other", "--weights", "trained.npz", "--client", "a=1", "--client", "b=1"
+        "new", "other", "--weights", "trained.npz", "--client", "a=1", "--client", "b=1", "--no-privacy"
     )
 
 

@@ -385,7 +385,7 @@ def test_missing_privacy_section_shows_both_options(clinic: Path, run_cli: RunCl
     change(clinic / "federation.toml", '[privacy]\nmechanism = "none"', "")
     output = run_cli("run", "clinic/federation.toml")
     assert "privacy: is missing" in output
-    assert 'To turn differential privacy off: [privacy] mechanism = "none"' in output
+    assert 'to turn differential privacy off: [privacy] mechanism = "none"' in output
     assert '[privacy] mechanism = "ornstein-uhlenbeck" unit = "example"' in output
 
 

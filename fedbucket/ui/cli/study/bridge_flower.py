@@ -8,6 +8,11 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.studies.create.bridges import flower_task
 from fedbucket.ui.cli.terminal import plain_errors
 
+_CHOOSE_PRIVACY = (
+    "The app runs its own training loop, so single examples cannot be protected. Create its study with\n"
+    "`fedbucket new STUDY --epsilon E --protect client`, which needs many sites, or with `--no-privacy`.\n"
+)
+
 
 @click.command(name="flower")
 @click.argument("app", metavar="MODULE:APP", default="")
@@ -33,6 +38,7 @@ def command(app: str, out: Path) -> None:
             file.write(task)
         task_path = Path("..") / out  # as seen from a site's folder; an absolute path stays as it is
         click.echo(f"{out}\n")
+        click.echo(_CHOOSE_PRIVACY)
         click.echo("next: name it in each client.toml, with the node config of that site:")
         click.echo(f'task = "{task_path.as_posix()}"')
         click.echo('data = "partition-id=0 num-partitions=2"')

@@ -119,7 +119,8 @@ _PRIVACY = [
         type=click.FloatRange(min=0, min_open=True, max=LARGEST_EPSILON),
         metavar="E",
         help="ε at δ = 1e-5. With --from, it protects one row or person, and otherwise what --protect names.  "
-        f"[default with --from: {DEFAULT_EPSILON:g}, or {VALIDATION_EPSILON:g} for a validation; otherwise no privacy]",
+        f"[default: {DEFAULT_EPSILON:g}, or {VALIDATION_EPSILON:g} for a validation. Finished weights, scikit-learn "
+        "and --protect client need this option or --no-privacy]",
     ),
     click.Option(
         ["--protect"],
@@ -127,11 +128,13 @@ _PRIVACY = [
         help="Without --from: whether ε protects one example or a whole site, which needs many sites. With example, "
         "scripts call round.train() or round.submit_gradients().  [default: example; with --weights, client]",
     ),
-    click.Option(["--no-privacy"], is_flag=True, help="No differential privacy: exact results."),
+    click.Option(
+        ["--no-privacy"], is_flag=True, help="No differential privacy: exact results. Secure aggregation stays."
+    ),
     click.Option(
         ["--secure-aggregation/--no-secure-aggregation", "masked"],
         default=None,
-        help="Mask the updates.  [default: from three sites on; without --from, only with --epsilon]",
+        help="Mask the updates.  [default: from three sites on, except with --deployed]",
     ),
     click.Option(
         ["--person"], metavar="COLUMN", help="The column that identifies a person; '' for none.  [default: detected]"
@@ -161,7 +164,8 @@ _WITHOUT_TABLES = [
         ["--deployed", "cards"],
         type=click.Path(exists=True, file_okay=False, path_type=Path),
         metavar="CARDS",
-        help="Write deployment settings from a folder of site cards (ID.json).",
+        help="Write deployment settings from a folder of site cards (ID.json). Privacy per example needs --client for "
+        "each site.",
     ),
 ]
 _SECTIONS = {
@@ -276,7 +280,7 @@ def _create_without_tables(path: Path, values: dict[str, Any], options: StudyOpt
     examples = parse_clients(values["clients"], values["sites"])
     if values["cards"] is not None:
         file = deployed_federation(path, values["cards"], options, examples)
-        echo_lines(format_deployed_study(file))
+        echo_lines(format_deployed_study(file, sized_clients=examples))
         return
     template = TEMPLATES.get(values["template"])
     write_task_study(path, template, options, examples or values["sites"] or DEFAULT_SITES)

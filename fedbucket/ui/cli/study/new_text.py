@@ -1,12 +1,13 @@
 """The output of `fedbucket new`: the proposal, the columns left out, warnings, and the next step."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.learners.tasks.few_steps import warn_of_few_steps
 from fedbucket.learners.tasks.score_results import summarise_scoring
 from fedbucket.protocol.masking.cost import warn_of_many_masked_sites
+from fedbucket.protocol.privacy.absence_cost import warn_of_exposing_absence
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.reports.content.study_notices import list_study_notices, warn_of_fixed_clipping
 from fedbucket.studies.create.templates import DP_SGD, TaskTemplate
@@ -95,16 +96,16 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
     if settings.uses_dp:
         classes = template.private.classes if template and template.private else None
         yield from _format_private_notices(settings, classes)
-    elif template is None or template.private:  # the task also has settings for differential privacy
-        yield "For differential privacy, create it with --epsilon 4."
+    else:
+        yield from format_notices(warn_of_exposing_absence(settings))
     yield from format_notices([*warn_of_few_steps(settings), *warn_of_many_masked_sites(settings)])
     if template is not None and template.needs:
         yield f"The task needs more packages: {template.needs}"
     yield from format_command("next: ", ["fedbucket", "run", str(file)])
 
 
-def format_deployed_study(file: Path) -> Iterator[str]:
-    """Yield the output for the settings that were written from the sites' cards."""
+def format_deployed_study(file: Path, sized_clients: Collection[str]) -> Iterator[str]:
+    """Yield the output for settings from the sites' cards. Sites outside `sized_clients` have placeholder sizes."""
     settings = read_federation(file)
     sizes = [f"{entry.id} ({entry.examples:,} examples)" for entry in settings.client]
     fields = {
@@ -116,7 +117,10 @@ def format_deployed_study(file: Path) -> Iterator[str]:
     if settings.uses_dp:
         yield from _format_private_notices(settings, classes=None)
     yield from format_notices([*warn_of_few_steps(settings), *warn_of_many_masked_sites(settings)])
-    yield "next: review it, enter each site's real number of examples, and send it to the sites"
+    if len(sized_clients) < len(settings.client):
+        yield "next: review it, enter each site's real number of examples, and send it to the sites"
+    else:
+        yield "next: review it, and send it to the sites"
 
 
 def _format_private_notices(settings: FederationSettings, classes: int | None) -> Iterator[str]:

@@ -6,7 +6,8 @@ from typing import Any
 import click
 
 from fedbucket.studies.create.methods import FULL_BATCH_ROUNDS, StudyOptions
-from fedbucket.studies.create.templates import DP_SGD, FULL_BATCH
+from fedbucket.studies.create.protection import DEFAULT_EPSILON
+from fedbucket.studies.create.templates import DP_SGD, FULL_BATCH, TEMPLATES
 
 TRAINING_OPTIONS = [
     click.Option(
@@ -63,12 +64,14 @@ TRAINING_OPTIONS = [
 ]
 TRAINING_FLAGS = {str(option.name): option.opts[0] for option in TRAINING_OPTIONS}
 _PER_EXAMPLE_OPTIONS = ("mechanism", "sampling_probability")
+_CHOOSE_PRIVACY = """choose --epsilon or --no-privacy. No default suits this study, because {reason}.
+  {flags}: noise hides each whole site. With few sites, it ruins the model.
+  --no-privacy: no noise, so updates and models can leak training data.
+The default, ε = {epsilon:g} per example, needs {alternative}."""
 
 
 def read_study_options(values: Mapping[str, Any]) -> StudyOptions:
-    """Return the shared options among a command's values; raises UsageError for one that would have no effect."""
-    has_tables = bool(values["first"])
-    is_private = not values["no_privacy"] if has_tables else values["epsilon"] is not None
+    """Return the shared options among a command's values; raises UsageError for a useless or a missing one."""
     unit = values["protect"] or ("example" if values["weights"] is None else "client")
     for name in ("protect", "clip_norm", *_PER_EXAMPLE_OPTIONS):
         if values[name] is None:
@@ -76,10 +79,35 @@ def read_study_options(values: Mapping[str, Any]) -> StudyOptions:
         flag = "--" + name.replace("_", "-")
         if name in _PER_EXAMPLE_OPTIONS and unit != "example":
             raise click.UsageError(f"{flag} needs --protect example")
-        if not is_private:
-            raise click.UsageError(f"{flag} needs --epsilon")
+        if values["no_privacy"]:
+            raise click.UsageError(f"{flag} cannot be combined with --no-privacy")
     training = {name: values[name] for name in TRAINING_FLAGS}
-    return StudyOptions(values["epsilon"], unit, masked=values["masked"], **training)
+    return StudyOptions(_choose_epsilon(values, unit), unit, masked=values["masked"], **training)
+
+
+def _choose_epsilon(values: Mapping[str, Any], unit: str) -> float | None:
+    """Return the chosen ε or the default; raises UsageError if only whole sites could be protected."""
+    epsilon: float | None = values["epsilon"]
+    has_tables = values["first"] or values["dictionary"]  # their default depends on the model, and is chosen later
+    if epsilon is not None or values["no_privacy"] or has_tables:
+        return epsilon
+
+    template = TEMPLATES.get(values["template"])
+    flags = "--epsilon E"
+    if template is not None and template.private is None:
+        reason = "a NumPy task runs its own training loop, in which single examples cannot be protected"
+        flags += " --protect client"
+        alternative = "a PyTorch task, or --from with your tables"
+    elif values["protect"] == "client":
+        reason = "the ε that a whole site can afford depends on the number of sites"
+        alternative = "--protect example"
+    elif unit == "client":
+        reason = "single examples cannot be protected in finished weights"
+        alternative = "--protect example, and scripts that call round.train() or round.submit_gradients()"
+    else:
+        return DEFAULT_EPSILON
+    message = _CHOOSE_PRIVACY.format(reason=reason, flags=flags, epsilon=DEFAULT_EPSILON, alternative=alternative)
+    raise click.UsageError(message)
 
 
 def parse_clients(pairs: Sequence[str], sites: int | None) -> dict[str, int]:

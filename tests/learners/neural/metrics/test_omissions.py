@@ -152,7 +152,7 @@ def test_a_tasks_run_names_missing_intervals(tmp_path):
         assert len(target) == ROWS, "all rows"
         return {"accuracy": (output.argmax(dim=1) == target).float().mean()}
 
-    run_successfully("new", tmp_path / "study", "--rounds", 1)
+    run_successfully("new", tmp_path / "study", "--rounds", 1, "--no-privacy", "--no-secure-aggregation")
     tasks = {"model": build_network, "data": lambda *_: TensorDataset(INPUTS, LABELS), "metrics": metrics}
     with collect_warnings() as texts:
         fedbucket.run(tmp_path / "study", tasks, out=tmp_path / "out", simulate=True, baselines=False, quiet=True)

@@ -109,7 +109,7 @@ def test_deletion_needs_an_ended_study_and_a_confirmation(network):
 
 def test_a_stand_alone_study_cannot_be_started_again(network):
     np.savez("initial.npz", coef=np.zeros(3, np.float32))
-    network.run("new solo --weights initial.npz --client hill=600")
+    network.run("new solo --weights initial.npz --client hill=600 --no-privacy")
     start = f"start solo/federation.toml --parent {network.url} --yes"
     network.run(start)
     coordinate(network, "stop --yes", study="solo")

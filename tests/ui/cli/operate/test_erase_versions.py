@@ -53,7 +53,7 @@ def end_study(folder, url):
     parties = Parties(folder)
     parties.url = url
     np.savez(folder / "parent/initial.npz", coef=np.zeros(3, np.float32))
-    parties.run("parent", "new solo --weights initial.npz --client hill=600")
+    parties.run("parent", "new solo --weights initial.npz --client hill=600 --no-privacy")
     parties.parent("start solo/federation.toml --yes")
     parties.parent("stop --study solo --yes")
     parties.store.create(PRUNED, b"weights")

@@ -18,7 +18,7 @@ def check(*words):
 
 @pytest.fixture
 def federation(tmp_path):
-    new_federation(tmp_path / "study")
+    new_federation(tmp_path / "study", epsilon=None, masked=False)
     return tmp_path / "study/federation.toml"
 
 

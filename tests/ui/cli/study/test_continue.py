@@ -27,7 +27,7 @@ def start(network, options, status=0):
 
 
 def train_task(network):
-    network.run("new net --template sklearn --sites 2")
+    network.run("new net --template sklearn --sites 2 --no-privacy")
     Path("tasks").mkdir()
     shutil.copy("net/task.py", "tasks")
     shutil.copy("net/data/hospital-a.csv", "first.csv")
@@ -40,7 +40,7 @@ def train_task(network):
 def train_script(network):
     np.savez("initial.npz", coef=np.zeros(3, np.float32))
     np.savez("trained.npz", coef=np.full(3, 0.1, np.float32))
-    network.run("new net --weights initial.npz --client hill=600")
+    network.run("new net --weights initial.npz --client hill=600 --no-privacy")
     assert "coordinator's file" in start(network, "net/federation.toml --purpose Try --set rounds=1")
     network.approve("net")
     network.step()

@@ -13,7 +13,7 @@ CARDS = Path(__file__).parents[4] / "infra/examples/parent-gcp/tests/cards/both-
 
 
 def new(folder: Path, cards: Path) -> Result:
-    return CliRunner().invoke(main, ["new", str(folder / "readmission"), "--deployed", str(cards)])
+    return CliRunner().invoke(main, ["new", str(folder / "readmission"), "--deployed", str(cards), "--no-privacy"])
 
 
 def test_the_roster_and_the_inboxes_are_those_of_the_cards(tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ def test_private_template_is_consistent(tmp_path, template, sites, mechanism):
 
 @pytest.mark.parametrize(
     ("options", "status"),
-    [("--mechanism dp-sgd", 2), ("--sites 1", 2), ("--sites 4 --deployed .", 2), ("--epsilon 1e-5", 1)],
+    [("--mechanism dp-sgd --no-privacy", 2), ("--sites 1", 2), ("--sites 4 --deployed .", 2), ("--epsilon 1e-5", 1)],
 )
 def test_options_that_cannot_apply_write_nothing(tmp_path, options, status):
     """A usage error has the status 2. An ε below the minimum of 0.001 is an invalid setting, with the status 1."""
@@ -81,7 +81,7 @@ def test_options_that_cannot_apply_write_nothing(tmp_path, options, status):
 
 @pytest.mark.lengthy
 def test_the_default_takes_100_masked_full_batch_steps_and_learns(tmp_path):
-    invoke("new", tmp_path / "own", "--epsilon", 4)
+    invoke("new", tmp_path / "own")
     assert "a round takes about" in invoke("check", tmp_path / "own/clients/hospital-a.toml").output
     invoke("run", tmp_path / "own/federation.toml", "--out", tmp_path / "run", "--simulate", "--no-baselines")
     summary = json.loads((tmp_path / "run/summary.json").read_text())
@@ -103,7 +103,7 @@ def test_the_numpy_template_refuses_epsilon_and_writes_nothing(tmp_path):
 
 def test_image_labels_are_stable_when_a_class_is_absent(tmp_path):
     image = pytest.importorskip("PIL.Image")
-    invoke("new", tmp_path / "own", "--template", "image")
+    invoke("new", tmp_path / "own", "--template", "image", "--no-privacy")
     # An 8-bit image at full brightness, and a 16-bit image at a fifth of full brightness.
     for name, pixels in {"square": np.uint8(255), "stripes": np.uint16(65535 // 5)}.items():
         class_folder = tmp_path / "site" / name

@@ -10,9 +10,6 @@ import pytest
 from fedbucket.protocol.settings import flatten_settings, read_federation
 from fedbucket.reports.content.study_notices import add_study_notices, list_study_notices
 from fedbucket.reports.runs.folder import read_folder
-from fedbucket.studies.create import new_federation
-from fedbucket.studies.create.task_privacy import protect_task
-from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
 from fedbucket.ui.cli.study.new import command
 from tests.support.federations.connected import run_successfully
 from tests.support.studies.member_folders import run
@@ -22,7 +19,7 @@ SOURCES = {
     "task": "--epsilon 4",
     "script": "--weights w.npz --client a=90 --client b=90 --client c=90 --epsilon 4 --protect example",
     "table": f"{TABLES} --model mlp",
-    "deployed": "--deployed . --epsilon 4",
+    "deployed": "--deployed . --client a=90 --client b=90 --client c=90",
 }
 
 
@@ -77,9 +74,9 @@ def test_few_rounds_get_a_warning_of_bias(source):
     [
         (f"{TABLES} --rounds 7", "rounds", 7),
         ("--secure-aggregation", "secure_aggregation.colluding", 1),
-        ("--learning-rate 0.2", "train.learning_rate", 0.2),
+        ("--no-privacy --learning-rate 0.2", "train.learning_rate", 0.2),
         ("--template sklearn --epsilon 4 --protect client", "privacy.unit", "client"),
-        ("--client lyon=50 --client bern=70 --client graz=60 --client oslo=50", "round.quorum", 3),
+        ("--client lyon=50 --client bern=70 --client graz=60 --client oslo=50", "round.quorum", 4),
     ],
 )
 def test_further_options_apply(options, name, value):
@@ -91,9 +88,10 @@ def test_further_options_apply(options, name, value):
     [
         (f"{TABLES} --clip-norm 2", "--clip-norm: the additive model"),
         (f"{TABLES} --protect client", "--person"),
-        ("--clip-norm 2", "needs --epsilon"),
+        ("--clip-norm 2 --no-privacy", "cannot be combined with --no-privacy"),
+        ("--quorum 2", "--no-secure-aggregation"),
         ("--epsilon 4 --quorum 4", "at most 3"),
-        ("--weights w.npz --learning-rate 1", "own code"),
+        ("--weights w.npz --no-privacy --learning-rate 1", "own code"),
         ("--deployed . --client d=5", "with a card"),
         ("--client ../up=50", "../up"),
     ],
@@ -110,16 +108,6 @@ def test_the_short_help_names_real_options_and_the_long_one_all():
     assert len(short.splitlines()) <= 45
     assert set(re.findall(r"--[\w-]+", short)) <= flags
     assert flags - set(re.findall(r"--[\w-]+", run("new", "--help-all").output)) == {"--help-all"}
-
-
-def test_a_plain_task_can_be_protected_afterwards():
-    def read_texts(folder, **options):
-        files = new_federation(folder, sites={"hospital-a": 200, "hospital-b": 150}, **options)
-        return {file.relative_to(folder).as_posix(): file.read_text(encoding="utf-8") for file in files}
-
-    protected = protect_task(read_texts(Path("plain/study")), 4.0, PRIVATE_WITHOUT_TEMPLATE, public_keys={})
-    assert protected["federation.toml"] == read_texts(Path("private/study"), epsilon=4.0)["federation.toml"]
-    assert "max_epsilon = 4.0" in protected["clients/hospital-a.toml"]
 
 
 def test_a_repeated_from_keeps_every_table():
