@@ -1,7 +1,6 @@
 """`fedbucket run`: from federation.toml to a finished run folder."""
 
 import logging
-import re
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -29,7 +28,6 @@ from fedbucket.local.results import Announce, write_results
 from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.simulator import Simulator
 from fedbucket.protocol import keys
-from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
@@ -40,12 +38,12 @@ from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder, read_folder
 from fedbucket.reports.runs.journal import read_rounds
 from fedbucket.reports.runs.lock import lock_run
+from fedbucket.reports.runs.started_run import choose_run_path, find_started_run
 from fedbucket.studies.propose.start import describe_learned_columns, require_distinct_levels
 from fedbucket.wording import series
 
 log = logging.getLogger(__name__)
 
-_MAX_NAME_LENGTH = 100  # characters of a folder's name; file systems allow about 255 bytes
 _NO_TASK_FILE = {"task": None, "task_sha256": None}  # in summary.json, if the task was given as functions
 _PRECOMPUTE_SECONDS = 3  # about as long as the workers take to import torch
 
@@ -92,7 +90,7 @@ def run_federation(
         PrivacyError: the privacy settings cannot be met.
         RunStopped: a person must act before the run can continue, or `init` does not hold the task's weights.
     """
-    folder = read_folder(federation, changes)
+    folder = read_folder(federation, changes, find_started_run(federation, out, changes))
     if not baselines:
         folder = replace(folder, local=folder.local.model_copy(update={"baselines": False}))
     settings = folder.settings
@@ -102,7 +100,7 @@ def run_federation(
         require_identical_task_copies({client: folder.task_path(client) for client in settings.roster})
 
     if out is None:
-        out = Path("runs") / _name_run_folder(settings.name, changes or {})
+        out = choose_run_path(settings.name, changes or {})
     run = _choose_run_folder(folder, out.resolve(), simulate=simulate, charge_ledgers=charge_ledgers)
     has_started = bool(read_rounds(run.rounds))
     _require_usable_folder(run, has_started)
@@ -264,12 +262,3 @@ def _create_executor(
     if own_process and federation.kind.needs_torch:
         ask_for_huge_pages()
     return Simulator(federation, run, tasks=tasks)
-
-
-def _name_run_folder(federation: str, changes: Mapping[str, Any]) -> str:
-    """Return a folder name made of the federation's name and the changed settings. A long name ends in a digest."""
-    assignments = [f"{setting}={value}" for setting, value in changes.items()]
-    name = "-".join([federation, *assignments])
-    if len(name) > _MAX_NAME_LENGTH:
-        name = f"{name[:_MAX_NAME_LENGTH]}-{sha256(name.encode())[:16]}"
-    return re.sub(r"[^\w.=-]", "_", name)

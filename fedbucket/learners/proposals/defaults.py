@@ -6,7 +6,7 @@ The default ε depends on the kind of model, and is defined in `MODELS`.
 from collections.abc import Mapping
 from typing import Any
 
-from fedbucket.protocol.settings.tables.models import MODELS, NEWEST_METHOD
+from fedbucket.protocol.settings.tables.models import MODELS
 
 MECHANISM = "ornstein-uhlenbeck"
 DELTA = 1e-5
@@ -19,7 +19,7 @@ ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
 """The settings of `[table]` that only the default (additive) model reads, with their values in a new study."""
 LINK_SETTINGS = ("link", "exposure_column")
 """The settings of `[table]` with which the additive model predicts an amount or a rate."""
-TARGET_SETTINGS = (*LINK_SETTINGS, "never_negative", "solver", "rescale")
+TARGET_SETTINGS = (*LINK_SETTINGS, "never_negative")
 """The settings of `[table]` that are chosen for one target. They are dropped when the target or the model changes."""
 
 
@@ -57,21 +57,6 @@ def choose_unit(has_person: bool, model: str) -> str:
 def propose_privacy(epsilon: float, unit: str) -> dict[str, Any]:
     """Return the content of `[privacy]`."""
     return {"mechanism": MECHANISM, "unit": unit, "epsilon": epsilon, "delta": DELTA, "clip_norm": CLIP_NORM}
-
-
-def choose_methods(model: str, version: int) -> dict[str, Any]:
-    """Return the values of `table.method` and `table.holdout` for a new study, where they apply.
-
-    `method` applies to studies that are computed from sums. `holdout` applies if such a study also holds out rows for
-    evaluation, and `version`, the value of `table.version`, is 2.
-    """
-    entry = MODELS[model]
-    if not entry.uses_sums:
-        return {}
-    # The hold-out rule "secret" splits rows by a hash with each site's own key. It needs `version = 2` in [table].
-    if entry.is_report or entry.uses_all_rows or version != 2:
-        return {"method": NEWEST_METHOD}
-    return {"method": NEWEST_METHOD, "holdout": "secret"}
 
 
 def can_mask(clients: int, is_per_site: bool) -> bool:

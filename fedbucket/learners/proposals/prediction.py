@@ -6,7 +6,6 @@ as diagnosis codes.
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
@@ -21,18 +20,14 @@ from fedbucket.learners.proposals.prediction_notices import (
     warn_of_unknown_skew,
 )
 from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.proposals.schema import build_table, choose_range_method, find_column, retarget
+from fedbucket.learners.proposals.schema import build_table, find_column, retarget
 from fedbucket.protocol import shell
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.current_methods import with_current_table
 from fedbucket.protocol.settings.tables.amounts import admits_only_positive
-from fedbucket.protocol.settings.tables.models import (
-    MODELS,
-    NEWEST_METHOD,
-    NEWEST_SOLVER,
-    SECTIONS,
-)
+from fedbucket.protocol.settings.tables.models import MODELS, SECTIONS
 from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.dictionaries.proposal import find_target, propose_schema, read_as_category, read_as_number
 from fedbucket.tables.formats.normalising import match_name
@@ -181,12 +176,6 @@ class PredictionRequest(ModelRequest):
             notices = (*notices, warn_of_unknown_skew(target))
         return replace(proposal, table=table, notices=notices)
 
-    @classmethod
-    def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
-        """Give a private model of three classes or more the newest solver, unless the draft sets `solver`."""
-        with suppress(LookupError, TypeError, AttributeError):  # a malformed draft is reported later, by validation
-            _choose_solver(content["table"], is_private=content["privacy"]["mechanism"] != "none")
-
     def _propose_link(self, content: dict[str, Any], sites: Sites) -> list[Notice]:
         """Set `never_negative` and the link from a numeric target's values, and return a note on a chosen link."""
         target = content["target"]
@@ -223,8 +212,6 @@ class PredictionRequest(ModelRequest):
             content["link"] = "log"
         if self.link is not None:
             content["link"] = self.link
-        if content.get("link") == "log":
-            content["method"] = NEWEST_METHOD  # the earlier fitting method has no log link
         exposure = content.get("exposure_column")
         if exposure is None:
             return
@@ -234,10 +221,8 @@ class PredictionRequest(ModelRequest):
             criterion.update(above=0.0, at_least=None)
 
     def _complete_table(self, content: dict[str, Any], schema: Table, scope: Scope) -> Table:
-        """Add the requested link, solver, section, pairs and site effects to `content`, and validate the table."""
+        """Add the requested link, section, pairs and site effects to `content`, and validate the table."""
         self._apply_link(content, schema)
-        _choose_solver(content, scope.is_private)
-        choose_range_method(content, scope.is_private)
         section = self.section
         if section is not None:
             content[content["model"]] = section
@@ -248,7 +233,7 @@ class PredictionRequest(ModelRequest):
             elif chosen:
                 raise RequestError(name, f"needs the {DEFAULT_MODEL} model, got {content['model']}", related=["model"])
         field_by_setting = {name: name for name in section or ()}  # so that an error names the request's field
-        table = build_table(content, field_by_setting)
+        table = build_table(with_current_table(content, scope.is_private), field_by_setting)
         kind_named(table.model).refuse_too_wide(table)
         return table
 
@@ -267,12 +252,6 @@ def _add_placeholder_ranges(content: dict[str, Any]) -> None:
         if column["kind"] != "category" and "range" not in column:
             column["range"] = _PLACEHOLDER_RANGES[column["kind"]]
             content["learned"].append(name)
-
-
-def _choose_solver(content: dict[str, Any], is_private: bool) -> None:
-    classes = content["columns"][content["target"]].get("levels", ())
-    if is_private and content["model"] == DEFAULT_MODEL and len(classes) > 2:
-        content.setdefault("solver", NEWEST_SOLVER)
 
 
 def _check_takes_exposure(content: dict[str, Any]) -> None:

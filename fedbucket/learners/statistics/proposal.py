@@ -9,12 +9,13 @@ from typing import Any, ClassVar, Self
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.proposals.schema import build_table, change_model, choose_range_method
+from fedbucket.learners.proposals.schema import build_table, change_model
 from fedbucket.learners.statistics.missing_levels import add_missing_levels
 from fedbucket.learners.statistics.short_scales import bound_short_scales
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Table
-from fedbucket.protocol.settings.tables.models import COUNTS_EPSILON, NEWEST_METHOD, STATISTICS_EPSILON
+from fedbucket.protocol.settings.current_methods import with_current_table
+from fedbucket.protocol.settings.tables.models import COUNTS_EPSILON, STATISTICS_EPSILON
 from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.dictionaries.proposal import find_target, propose_schema, read_as_category
 from fedbucket.tables.formats.normalising import match_name
@@ -91,7 +92,6 @@ class StatisticsRequest(ModelRequest):
     def _adapt_proposal(self, proposal: SchemaProposal, scope: Scope) -> SchemaProposal:
         """Turn the proposal of the default model into that of this study."""
         content = self.propose_from_schema(proposal.table, scope).model_dump(mode="json")
-        choose_range_method(content, scope.is_private)
         has_exact_statistics = not scope.is_private and not self.only_counts
         # Only a study without noise gives missing values their own level. With DP, that extra count would add noise.
         if has_exact_statistics:
@@ -104,12 +104,12 @@ class StatisticsRequest(ModelRequest):
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
         model = "counts" if self.only_counts else "statistics"
         content = change_model(schema.model_dump(mode="json"), model)
-        content |= {"method": NEWEST_METHOD, "per_site": self.per_site}
+        content["per_site"] = self.per_site
         if scope.is_private and not self.only_counts:
             content["columns"] = bound_short_scales(content["columns"])
         if self.by is not None:
             content["baseline"] = {"by": match_name(self.by, schema.columns)}
-        return build_table(content, fields=_REQUEST_FIELD_BY_SETTING)
+        return build_table(with_current_table(content, scope.is_private), fields=_REQUEST_FIELD_BY_SETTING)
 
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:

@@ -22,6 +22,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import read_model_file
 from fedbucket.protocol.settings import Category, Numeric, Table
+from fedbucket.protocol.settings.retired import LAST_RELEASE
 from fedbucket.protocol.settings.tables.validation import Score, Steps, Validation
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns
@@ -107,6 +108,9 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     model_table = model.table
     if section.model is None or section.model.kind != model_table.model:
         raise TaskError(f'the model to validate is of the kind "{model_table.model}", which the study does not name')
+    if model_table.version != table.version:
+        problem = f"the model to validate reads cells by a retired method (table.version = {model_table.version})"
+        raise TaskError(f"{problem}: validate it with fedbucket {LAST_RELEASE}, or train it again")
     agreed_columns = table.without_labels().columns
     fitted_columns = dict(model_table.without_labels().columns)
     agreed_outcome = agreed_columns.get(model_table.target)

@@ -13,12 +13,12 @@ from fedbucket.learners.validation.predictions import NO_BASELINE_HAZARD, check_
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.protocol.settings import Table
-from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
-from fedbucket.protocol.settings.tables.validation import UNCLIPPED_VERSION, Score
+from fedbucket.protocol.settings.current_methods import with_current_table
+from fedbucket.protocol.settings.tables.validation import Score
 from fedbucket.tables.formats.normalising import level_key, match_name
 from fedbucket.tables.schema.levels import refuse_censoring_flag
 
-SHARED_SETTINGS = {"version", "task", "target", "person", "noun", "include", "columns"}
+SHARED_SETTINGS = {"task", "target", "person", "noun", "include", "columns"}
 """The settings that a validation inherits from the table that it is derived from."""
 # Maps a key of [table.validation] to the request's field that `build_table` names in an error.
 _REQUEST_FIELD_BY_SETTING = {name: name for name in ("column", "score", "event", "time", "horizon", "thresholds", "by")}
@@ -145,12 +145,11 @@ def _build_validation_table(
     content: dict[str, Any], section: dict[str, Any], request: ValidationSpecification
 ) -> Table:
     section = section | {"horizon": request.horizon, "by": _match_optional(request.by, content["columns"])}
-    if content["task"] == "regression":
-        section["version"] = UNCLIPPED_VERSION
     if request.thresholds:
         section["thresholds"] = sorted(set(request.thresholds))
-    overrides = {"model": "validation", "method": NEWEST_METHOD, "per_site": request.per_site, "validation": section}
-    return build_table(content | overrides, _REQUEST_FIELD_BY_SETTING)
+    overrides = {"model": "validation", "per_site": request.per_site, "validation": section}
+    content = with_current_table(content | overrides, is_private=False)  # no method of a validation depends on that
+    return build_table(content, _REQUEST_FIELD_BY_SETTING)
 
 
 def _match_optional(name: str | None, names: Collection[str]) -> str | None:

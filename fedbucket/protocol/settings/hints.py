@@ -16,6 +16,7 @@ _DOTTED_NAME = r"[\w.-]+"  # such as "table.columns.age"
 _OPENING_BRACKETS = r"\[\[?"  # "[" or "[["
 _SECTION = re.compile(rf"\s*({_OPENING_BRACKETS})\s*({_DOTTED_NAME})\s*\]")  # such as "[privacy]" or "[[client]]"
 _KEY = re.compile(rf"\s*({_DOTTED_NAME})\s*=")  # such as "epsilon ="
+_NO_AUTOMATIC_RATE = ': set one. It is automatic only for "adamw" without privacy, and for one step per round'
 _NO_PRIVACY = """privacy: is missing: every study must choose a mechanism. To protect each example:
 
     [privacy]
@@ -45,6 +46,8 @@ def add_hints(problem: str, kind: type[BaseModel], text: str | None) -> str:
         hint = _suggest_name(_build_schema(kind), path)
         if hint:
             problem += f"; {hint}"
+    if problem == "train.learning_rate: is missing":
+        problem += _NO_AUTOMATIC_RATE
     if text is None:
         return problem
     if problem == "privacy: is missing":

@@ -20,10 +20,7 @@ FIXED_CLIPPING_BIAS = (
     "With a fixed clip norm and learning rate, the predicted risks of rare events and the predictions of large values "
     "can be far too low."
 )
-TURN_ON_TUNING = (
-    f"A new study can tune itself: set {SELF_TUNING} = true, strategy.tuning_version = {TUNING_VERSION} and "
-    "privacy.clip_norm = 1, with 100 rounds."
-)
+TURN_ON_TUNING = f"A new study can tune itself: set {SELF_TUNING} = true and privacy.clip_norm = 1, with 100 rounds."
 
 FIXED_TABLE_STRATEGY = {"name": "fedavgm", "momentum": 0.7}  # as `new` writes it for a PyTorch table model
 _FEW_WEIGHTS = 100  # a smaller model, such as a linear one, starts at a higher rate, because each weight must move far

@@ -23,13 +23,13 @@ from fedbucket.tables.rows.parsing import read_blocks
 
 
 def read_local_settings(
-    file: Path, sources: Iterable[Path], changes: Mapping[str, Any]
+    file: Path, sources: Iterable[Path], changes: Mapping[str, Any], started: FederationSettings | None = None
 ) -> tuple[FederationSettings, tuple[Notice, ...]]:
     """Return the settings for sites with these data, and the warnings of `read_changed_federation`."""
     made_up_files = [source for source in sources if is_made_up_file(source)]
     if not made_up_files:
-        return read_changed_federation(file, changes)
-    return read_changed_federation(file, changes, partial(_mark_content, made_up_files))
+        return read_changed_federation(file, changes, started=started)
+    return read_changed_federation(file, changes, partial(_mark_content, made_up_files), started)
 
 
 def list_missing_ranges(table: Table) -> list[str]:

@@ -13,6 +13,10 @@ from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSet
 from fedbucket.protocol.stores import open_store
 from fedbucket.reports.runs.client_buckets import list_own_studies, open_federation, select_federation
 from fedbucket.reports.runs.rehearsal_settings import read_local_settings
+from fedbucket.reports.runs.started_run import find_started_run
+from fedbucket.reports.runs.stored_settings import read_stored_settings
+
+_PIN_ADVICE = "use the agreed file, or update the pin. If the study has started, name its federation.json with --study"
 
 
 def find_agreed_settings(path: Path, client: ClientSettings, federation: str | None) -> FederationSettings:
@@ -20,8 +24,8 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
 
     Args:
         path: the client.toml.
-        federation: a federation's name, or the path of a federation.toml; None for the newest study of the client's
-            consortiums or, if it has joined none, for its only agreement.
+        federation: a federation's name, or the path of its draft or stored settings; None for the newest study of the
+            client's consortiums or, if it has joined none, for its only agreement.
 
     Raises:
         SettingsError: no settings were found, or a local file does not match the agreement's `settings_sha256`.
@@ -48,14 +52,17 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
 
 
 def _is_path(text: str) -> bool:
-    return text.endswith(".toml") or "/" in text
+    return text.endswith((".toml", ".json")) or "/" in text
 
 
 def _read_named_file(name: str, client: ClientSettings, source: Path) -> FederationSettings:
     path = Path(name)
     if not path.is_file():
         raise SettingsError(name, ["expected a federation.toml or a study's name; no such file exists"])
-    settings, _ = read_local_settings(path, [source], changes={})
+    if path.suffix == ".json":
+        settings = read_stored_settings(path)
+    else:
+        settings, _ = read_local_settings(path, [source], changes={})
     if client.consortium and client.agreement_on(settings.name) is None:
         return settings  # a draft, which nobody has agreed to yet
     return _require_agreed_digest(path, settings, require_agreement(client, settings.name))
@@ -106,7 +113,7 @@ def _read_nearby(path: Path, agreement: Agreement, source: Path) -> FederationSe
     for candidate in candidates:
         if not candidate.is_file():
             continue
-        settings, _ = read_local_settings(candidate, [source], changes={})
+        settings, _ = read_local_settings(candidate, [source], changes={}, started=find_started_run(candidate))
         if settings.name == agreement.federation:
             return _require_agreed_digest(candidate, settings, agreement)
         problem = f"expected the settings of {agreement.federation}, got those of {settings.name}"
@@ -126,5 +133,5 @@ def _require_agreed_digest(path: Path, settings: FederationSettings, agreement: 
     """Return the settings; raises SettingsError if the agreement requires settings with a different digest."""
     if agreement.settings_sha256 not in {None, settings.sha256}:
         problem = f"has the digest {settings.sha256}, but settings_sha256 pins {agreement.settings_sha256}"
-        raise SettingsError(str(path), [f"{problem}: use the agreed file, or update the pin"])
+        raise SettingsError(str(path), [f"{problem}: {_PIN_ADVICE}"])
     return settings

@@ -4,7 +4,6 @@ from dataclasses import dataclass, replace
 
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.studies.create.methods import LOCAL_ADAMW, LOCAL_SGD, Method, StudyOptions, choose_one_step
-from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
 
 _MICRO_BATCH = 256  # bounds the memory of a full-batch step
 _LOCAL_METHODS = {"adamw": LOCAL_ADAMW, "sgd": LOCAL_SGD}
@@ -51,7 +50,7 @@ def choose_exact_method(options: StudyOptions, local: LocalEpochs | None) -> Met
     if options.sampling_probability not in (None, 1):
         raise SettingsError("sampling_probability", ["without an ε, every round uses all examples: leave it out"])
     if local is None:
-        method = choose_one_step(options, PRIVATE_WITHOUT_TEMPLATE)
+        method = choose_one_step(options)
         return replace(method, train={"exact_updates": "one-step", **method.train, "micro_batch": _MICRO_BATCH})
 
     if options.self_tuning:

@@ -7,6 +7,7 @@ from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.proposals.defaults import MIN_QUORUM, can_mask
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.automatic_rates import TABLE_RATES
 from fedbucket.protocol.settings.self_tuning import FIXED_TABLE_STRATEGY
 from fedbucket.studies.create.builder import Outline
 from fedbucket.studies.create.methods import Method, StudyOptions, choose_method
@@ -14,8 +15,6 @@ from fedbucket.studies.create.section import format_table_section
 from fedbucket.studies.create.templates import DP_SGD, PRIVATE_WITHOUT_TEMPLATE
 from fedbucket.tables.schema.proposal import SchemaProposal
 
-# Gradient descent at these rates does not overshoot on rows of norm at most 1.
-_LEARNING_RATES = {"classification": 4.0, "regression": 0.75}
 _GRADIENT_OPTIONS = ("mechanism", "clip_norm", "learning_rate", "sampling_probability", "share_metrics")
 
 
@@ -42,7 +41,7 @@ def choose_table_method(table: Table, rounds: int, options: StudyOptions) -> Met
             if getattr(options, name):
                 raise RequestError(name, f"the {table.model} model is not trained by gradient steps: leave it out")
         return Method(rounds)
-    train = {"optimizer": "sgd", "learning_rate": _LEARNING_RATES[table.task]}
+    train = {"optimizer": "sgd", "learning_rate": TABLE_RATES[table.task]}
     fixed = Method(rounds, train, FIXED_TABLE_STRATEGY)
     method = choose_method(options, fixed, PRIVATE_WITHOUT_TEMPLATE)
     if method.mechanism == DP_SGD:

@@ -9,8 +9,6 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.protocol.settings.self_tuning import DEFAULT_RATE
-
 FULL_BATCH = "ornstein-uhlenbeck"  # the mechanism with which the templates take one full-batch step per round
 DP_SGD = "dp-sgd"
 TEST_SET = -1  # passed in place of a client's number, to generate the test set
@@ -35,7 +33,6 @@ class PrivateSettings(NamedTuple):
         rounds, learning_rate, sampling_probability: the settings for DP-SGD, which uses plain SGD.
         scale: a factor on the number of synthetic examples. Under noise, a model trained from scratch needs more.
         mechanism: the template's default mechanism.
-        server_rate: FedAdam's learning rate, for the mechanism `FULL_BATCH`.
         classes: the number of classes, if the model is known to be a classifier.
     """
 
@@ -44,7 +41,6 @@ class PrivateSettings(NamedTuple):
     sampling_probability: float
     scale: int = 1
     mechanism: str = FULL_BATCH
-    server_rate: float = DEFAULT_RATE
     classes: int | None = None
 
 

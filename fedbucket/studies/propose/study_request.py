@@ -26,6 +26,7 @@ class StudyRequest:
         event_rate: the expected share of rows with the outcome. It is used only to forecast the study's precision.
         task, init: the task that computes or checks the initial weights, and a file of such weights.
         ranges: the finished baseline table from which a network's draft takes the ranges that it lacks.
+        started: the published study of this name, whose methods a repeated `start` keeps.
     """
 
     name: str | None = None
@@ -42,6 +43,7 @@ class StudyRequest:
     task: Path | None = None
     init: Path | None = None
     ranges: str | None = None
+    started: FederationSettings | None = None
 
     @property
     def sets_secure_aggregation(self) -> bool:

@@ -26,16 +26,6 @@ AUTO: Final = "auto"
 NEWEST_PRIOR: Final = "cauchy"
 
 
-def choose_version(family: object, is_private: bool) -> int:
-    """Return the `Regression.version` of a new study. Callers may raise it to `WITHHOLDING_VERSION`.
-
-    Version 3 is chosen only where it changes the fit, because members with fedbucket 0.2.0 cannot run it.
-    """
-    if is_private and family in ("gaussian", "poisson"):
-        return NEWEST_PRIVATE_VERSION
-    return 2
-
-
 def needs_site_penalty(section: Mapping[str, Any], is_private: bool) -> bool:
     """Return whether a new study's section gets `site_penalty`. A linear model's information ignores its estimates."""
     has_slopes = section.get("inputs") != []
@@ -150,7 +140,7 @@ def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
     """Replace `site_effects = "auto"` in unvalidated settings by all clients, or by () if site effects cannot apply.
 
     A draft therefore stays valid when its roster or its privacy changes, and published settings never have "auto".
-    Without site effects, `site_penalty` is removed, because it would only exclude parties with an older version.
+    Without site effects, `site_penalty` has no effect, and is removed.
     """
     table = content.get("table")
     clients = content.get("client")

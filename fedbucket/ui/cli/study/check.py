@@ -33,6 +33,7 @@ from fedbucket.protocol.settings.reading import read_toml
 from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.folder import find_client_files, read_folder_settings
+from fedbucket.reports.runs.started_run import find_started_run
 from fedbucket.studies.check.agreed_settings import find_agreed_settings, find_task_file
 from fedbucket.studies.check.own_labels import compare_own_labels
 from fedbucket.studies.check.preflight import run_preflight
@@ -96,7 +97,7 @@ def _require_checkable_study(settings: FederationSettings) -> None:
 
 def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]:
     """Return the findings of every client on the roster. One client's error does not hide the others'."""
-    settings, _ = read_folder_settings(path)
+    settings, _ = read_folder_settings(path, started=find_started_run(path))
     _require_checkable_study(settings)
     if not (path.resolve().parent / "clients").is_dir():
         advice = "expected the sites' files in clients/ beside it. To check your own: fedbucket check client.toml"

@@ -5,8 +5,10 @@ from pathlib import Path
 
 from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.learners.tasks.few_steps import warn_of_few_steps
+from fedbucket.learners.tasks.mean_notices import describe_uploads
 from fedbucket.learners.tasks.score_results import summarise_scoring
 from fedbucket.protocol.masking.cost import warn_of_many_masked_sites
+from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.privacy.absence_cost import warn_of_exposing_absence
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.reports.content.study_notices import list_study_notices, warn_of_fixed_clipping
@@ -88,6 +90,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
         "Sites": join_first_few(settings.roster) + describe_quorum(settings),
         "Privacy": describe_draft_privacy(settings),
         "Score": summarise_scoring(settings),
+        "Uploads": describe_uploads(settings) if allows_moment_weights(settings) else "",
         "Keys": _KEY_LOCATION if settings.secure_aggregation else "",
         "Task": f"{file.with_name('task.py')}: replace its model and its data by your own",
     }

@@ -188,7 +188,7 @@ def command(
                 raise click.UsageError("these options apply only to a consortium's study: add --purpose")
             assert federation is not None, "checked above"
             members = None
-            prepared = _prepare(FromSettings(federation), request)
+            prepared = _prepare(FromSettings(federation, open_store(parent)), request)
         else:
             store = open_store(parent)
             full_name = earlier or name or str(draft.get("name"))  # if it is CONSORTIUM.STUDY, it names the consortium

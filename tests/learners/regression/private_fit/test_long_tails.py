@@ -13,7 +13,6 @@ from benchmarks.tables.regression import total_noise
 from benchmarks.tables.regression_coverage import measure_coverage
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.regression.planning.drafts import complete_study
 from fedbucket.learners.regression.private_fit.clipped_intervals import conclude
 from fedbucket.learners.regression.private_fit.clipped_newton import ClippedNewton
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
@@ -110,19 +109,3 @@ def test_both_versions_fit_a_binary_outcome_alike():
     table, rows = make_misspecified("binomial", count=2000)
     version_3_table = with_regression_changes(table, version=3)
     assert estimate(fit(table, rows)) == estimate(fit(version_3_table, rows))
-
-
-@pytest.mark.parametrize(
-    ("family", "mechanism", "set_by_user", "version"),
-    [
-        ("poisson", "ornstein-uhlenbeck", [], 3),
-        ("poisson", "ornstein-uhlenbeck", ["table.glm.version"], 2),
-        ("poisson", "none", [], 2),
-        ("binomial", "ornstein-uhlenbeck", [], 2),
-    ],
-)
-def test_version_3_is_the_default_only_for_numeric_outcomes_with_dp(family, mechanism, set_by_user, version):
-    section = {"family": family, "version": 2}
-    # This updates `section` in place. It may upgrade a version that the user has not set.
-    complete_study({"table": {"model": "glm", "glm": section}, "privacy": {"mechanism": mechanism}}, {}, set_by_user)
-    assert section["version"] == version

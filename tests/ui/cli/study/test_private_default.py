@@ -71,7 +71,7 @@ def test_advised_epsilon_protects_sites(options):
 @pytest.mark.parametrize("options", ["", "--no-privacy", "--weights w.npz --no-privacy"])
 def test_default_masks_give_way_to_the_median(options):
     create(options)
-    changes = {"strategy": {"name": "median"}}
+    changes = {"strategy.name": "median"}
     settings, notices = read_changed_federation(FILE, changes)
     assert settings.secure_aggregation is None
     assert "masks-dropped" in [notice.code for notice in notices]
