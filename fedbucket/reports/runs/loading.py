@@ -1,6 +1,5 @@
 """Load a model from a weight file and a task: a torch module, a table model, or a NumPy task's own model."""
 
-import json
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -12,11 +11,12 @@ from fedbucket.learners.kind import TaskCode
 from fedbucket.learners.kinds import kind_named, kind_of_task
 from fedbucket.protocol.errors import SettingsError, TaskError
 from fedbucket.protocol.model_file import read_model_file
-from fedbucket.protocol.settings import Table, read_federation, validate
+from fedbucket.protocol.settings import Table
 from fedbucket.protocol.task_files import is_task, read_task_files
+from fedbucket.reports.runs.stored_settings import read_stored_settings
 
 Source = str | Path | Mapping[str, Callable[..., Any]]
-"""A task's Python file, or its functions by name. For the built-in task, a settings file with a [table] section."""
+"""A task's Python file, or its functions by name. For the built-in task, its summary.json or federation.json."""
 
 
 def load_model(
@@ -56,13 +56,9 @@ def _resolve_task(source: Source | Table) -> tuple[TaskCode, Table | None]:
     if isinstance(source, Table):
         return BUILT_IN["table"], source
     path = Path(source)
-    if path.suffix == ".json":
-        content = json.loads(path.read_text(encoding="utf-8"))
-        settings = content.get("settings", content)  # nested in a summary.json, top-level in a federation.json
-        section = settings.get("table")
-        if section is None:
-            raise SettingsError(str(path), ["settings.table: is missing: name the Python file of the run's own task"])
-        return BUILT_IN["table"], validate(Table, section, str(path))
-    if path.suffix == ".toml":
-        return BUILT_IN["table"], read_federation(path).table
-    return path, None
+    if path.suffix not in (".json", ".toml"):
+        return path, None
+    table = read_stored_settings(path).table
+    if table is None:
+        raise SettingsError(str(path), ["settings.table: is missing: name the Python file of the run's own task"])
+    return BUILT_IN["table"], table

@@ -27,7 +27,7 @@ from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source
 from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.naming import STUDY, NamingCommand
-from fedbucket.ui.cli.terminal import FEDERATION_FILE, FILE, TABLE, TASK, plain_errors
+from fedbucket.ui.cli.terminal import FILE, TABLE, TASK, plain_errors
 
 _ALLOW_OUT_OF_RANGE = "--allow-out-of-range"
 _DECLARATION_ADVICE = ", declare its `factor`, `missing` codes or `date_format` in the [file] section of --client"
@@ -44,7 +44,7 @@ _DECLARATION_ADVICE = ", declare its `factor`, `missing` codes or `date_format` 
     _ALLOW_OUT_OF_RANGE, is_flag=True, help="Score the table even if most of a column is out of range or unreadable."
 )
 @STUDY
-@click.option("--settings", type=FEDERATION_FILE, help="The federation.toml of a logistic, linear or mlp model file.")
+@click.option("--settings", type=FILE, help="The summary.json or federation.json of a network on a table.")
 @click.option("--task", type=TASK, help="The custom task that trained the model  [default: that of a local run]")
 @click.option("--client", type=FILE, help="The client.toml of TABLE's site, for its effect and its [file] section.")
 @click.option("--horizon", type=float, help="Survival: predict the risk of an event up to this time.")

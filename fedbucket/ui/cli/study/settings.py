@@ -8,6 +8,7 @@ import click
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, format_promised_epsilon
 from fedbucket.protocol.settings import FederationSettings, read_federation
+from fedbucket.reports.runs.stored_settings import read_stored_settings
 from fedbucket.ui.cli.terminal import FEDERATION_FILE, plain_errors
 
 _FINGERPRINT_DIGITS = 30
@@ -25,9 +26,12 @@ def command(federation: Path, fingerprints: bool) -> None:
     FEDERATION is a federation.toml. The output is what the coordinator publishes, with all defaults filled in. The
     SHA-256, which sites pin as settings_sha256 in client.toml, goes to standard error. So does the ε that holds if
     secure aggregation fails.
+
+    For a study that has started, give its federation.json instead. A later version can fill in other defaults.
     """
     with plain_errors():
-        settings = read_federation(federation)
+        is_stored = federation.suffix == ".json"
+        settings = read_stored_settings(federation) if is_stored else read_federation(federation)
         if fingerprints:
             click.echo("\n".join(_list_fingerprints(settings)))
             return
