@@ -67,7 +67,7 @@ def form_consortium(root, sites, options="--no-privacy"):
     shutil.copy(root / next(iter(sites)) / "codebook.csv", root / "parent")
     parties.run("parent", f"new first --dictionary codebook.csv --target died --model glm {options}")
     parties.parent("invite first/federation.toml --name cardio --yes")
-    join = f"join {parties.invitation} --budget 10 --dictionary codebook.csv --yes"
+    join = f"join {parties.invitation} --budget 10 --no-require-dp --dictionary codebook.csv --yes"
     seen = {site: parties.run(site, f"{join} --id {site} --data {FILES[form]}") for site, form in sites.items()}
     parties.parent("admit " + " ".join(str(parties.card(site)) for site in sites))
     return parties, seen

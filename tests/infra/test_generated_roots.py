@@ -471,7 +471,7 @@ def test_member_of_another_tenant_needs_no_inbox(parties, monkeypatch):
     options = f"{AZURE} {LIBRARIES} --auto-approve"
     parties.run("hub", f"invite --name renal {options}")
     monkeypatch.setenv("STAND_IN_TENANT", "66666666-6666-4666-8666-666666666666")
-    member = f"--id turin --data {account}/turin-data/rows.csv --examples 100"
+    member = f"--id turin --data {account}/turin-data/rows.csv --examples 100 --no-require-dp"
     assert "You have no inbox" in parties.run("turin", f"join ../hub/renal.invitation.json {member} {options}")
 
     printed = parties.run("hub", "admit ../turin/turin.card.json --auto-approve")

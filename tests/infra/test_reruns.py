@@ -28,7 +28,7 @@ pytestmark = pytest.mark.lengthy
 AZURE = f"--cloud azure --subscription {UUID} --region north --libraries ../../libraries"
 INVITE = "invite --name cardio --create-backend --auto-approve"
 REJOIN = "join ../parent/cardio.invitation.json"
-JOIN = f"{REJOIN} --id lyon --data rows.csv --examples 150 --upload --create-backend --auto-approve"
+JOIN = f"{REJOIN} --id lyon --data rows.csv --examples 150 --no-require-dp --upload --create-backend --auto-approve"
 ADMIT = "admit ../lyon/lyon.card.json --auto-approve"
 COLLEAGUE = "bbbbbbbb-bbbb-4bbb-8bbb-bbbbbbbbbbbb"
 

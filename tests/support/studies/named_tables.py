@@ -60,7 +60,7 @@ class Network:
         write_table("first.csv", 600)
         write_table("births.csv", 130, "ventilated", "mother_id", per_person=2)
         self.invite("one")
-        self.run("join one.invitation.json --id hill --data first.csv --budget 20")
+        self.run("join one.invitation.json --id hill --data first.csv --budget 20 --no-require-dp")
         self.run(f"admit hill.card.json --parent {self.url}")
 
     def run(self, line, status=0, **options):
