@@ -34,6 +34,7 @@ from fedbucket.learners.sums.plans import warn_of_superseded
 from fedbucket.protocol import keys, records
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, ParentSettings
+from fedbucket.protocol.settings.current_methods import VERSIONS
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.triggers import dispatch, logs
 from fedbucket.protocol.triggers.events import ObjectCreated
@@ -533,6 +534,16 @@ ALL_SETTINGS = [
 ]
 
 
+NOT_IN_DRAFTS = (*VERSIONS, "train.auto_rates")  # format.md documents these
+# Where a draft's default differs from that of the published JSON. tests/protocol/settings/test_drafts.py checks them.
+DRAFT_DEFAULTS = {
+    "TrainSettings": {"learning_rate": "none", "moment_weights": "true"},
+    "FedAdaptive": {"learning_rate": "0.015"},
+    "Glm": {"prior": '"cauchy"'},
+    "Survival": {"prior": '"cauchy"'},
+}
+
+
 def documented_settings(heading: str) -> dict[str, list[str]]:
     """Return [default, type, meaning] for each setting that a section documents.
 
@@ -563,7 +574,9 @@ def test_reference_lists_each_setting_and_default(heading: str, kind: type[Docum
     documented = {name: row[0].strip("`") for name, row in documented_settings(heading).items()}
     # A field that is itself a table has its own heading, and is checked there.
     actual = {name: default(field) for name, field in kind.model_fields.items() if not documents(field.annotation)}
-    assert documented == actual
+    path = heading.split("`")[1].strip("[]")
+    actual = {name: shown for name, shown in actual.items() if f"{path}.{name}" not in NOT_IN_DRAFTS}
+    assert documented == actual | DRAFT_DEFAULTS.get(kind.__name__, {})
 
 
 @pytest.mark.parametrize(("heading", "kind"), ALL_SETTINGS, ids=[heading for heading, _ in ALL_SETTINGS])
