@@ -537,10 +537,11 @@ ALL_SETTINGS = [
 NOT_IN_DRAFTS = (*VERSIONS, "train.auto_rates")  # format.md documents these
 # Where a draft's default differs from that of the published JSON. tests/protocol/settings/test_drafts.py checks them.
 DRAFT_DEFAULTS = {
-    "TrainSettings": {"learning_rate": "none", "moment_weights": "true"},
-    "FedAdaptive": {"learning_rate": "0.015"},
-    "Glm": {"prior": '"cauchy"'},
-    "Survival": {"prior": '"cauchy"'},
+    "`[train]`": {"learning_rate": "none", "moment_weights": "true"},
+    "`[baseline_train]`": {"moment_weights": "true"},  # it is ignored there
+    '`[strategy]` with name = "fedadam" or "fedyogi"': {"learning_rate": "0.015"},
+    "`[table.glm]`": {"prior": '"cauchy"'},
+    "`[table.survival]`": {"prior": '"cauchy"'},
 }
 
 
@@ -574,9 +575,9 @@ def test_reference_lists_each_setting_and_default(heading: str, kind: type[Docum
     documented = {name: row[0].strip("`") for name, row in documented_settings(heading).items()}
     # A field that is itself a table has its own heading, and is checked there.
     actual = {name: default(field) for name, field in kind.model_fields.items() if not documents(field.annotation)}
-    path = heading.split("`")[1].strip("[]")
+    path = heading.split("`")[1].strip("[]").removeprefix("baseline_")
     actual = {name: shown for name, shown in actual.items() if f"{path}.{name}" not in NOT_IN_DRAFTS}
-    assert documented == actual | DRAFT_DEFAULTS.get(kind.__name__, {})
+    assert documented == actual | DRAFT_DEFAULTS.get(heading, {})
 
 
 @pytest.mark.parametrize(("heading", "kind"), ALL_SETTINGS, ids=[heading for heading, _ in ALL_SETTINGS])

@@ -62,7 +62,7 @@ def _read_named_file(name: str, client: ClientSettings, source: Path) -> Federat
     if path.suffix == ".json":
         settings = read_stored_settings(path)
     else:
-        settings, _ = read_local_settings(path, [source], changes={})
+        settings, _ = read_local_settings(path, [source], changes={}, started=find_started_run(path))
     if client.consortium and client.agreement_on(settings.name) is None:
         return settings  # a draft, which nobody has agreed to yet
     return _require_agreed_digest(path, settings, require_agreement(client, settings.name))
