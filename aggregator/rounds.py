@@ -33,12 +33,12 @@ from fedbucket.aggregator import step_reads
 from fedbucket.aggregator.arrivals import Trigger
 from fedbucket.aggregator.best_model import find_best
 from fedbucket.aggregator.closing import choose_cohort, list_receipts
+from fedbucket.aggregator.first_model import complete_first_model
 from fedbucket.aggregator.frozen import Frozen, find_frozen, freeze_record
 from fedbucket.aggregator.next_model import commit, make_finished, read_summary
 from fedbucket.aggregator.parallel import collect_failures, for_each
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.receipts import validate_answer
-from fedbucket.aggregator.repeated_start import keep_stored_model
 from fedbucket.aggregator.replaced_updates import discard_if_stopped
 from fedbucket.aggregator.skipping import record_attendance
 from fedbucket.aggregator.studies import abandon_if_blocked, open_study
@@ -170,7 +170,7 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> None:
     require_current_methods(settings)
     put(store, str(keys.Settings(settings.name)), settings.to_bytes())
     key = str(keys.Model(settings.name, 0))
-    put(store, key, keep_stored_model(store, key, model))
+    put(store, key, complete_first_model(store, key, settings, model))
 
 
 def request_stop(store: Store, settings: FederationSettings) -> None:

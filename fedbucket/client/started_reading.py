@@ -1,101 +1,140 @@
 """Choose how a study reads a site's cells. A started study keeps its reading, or rows would cross the hold-out.
 
-| The study | Twins, such as 1 and 1.0, are read |
-|---|---|
-| is private | alike |
-| is exact | alike, unless both are listed (`twin_levels`) |
-| began before fedbucket 0.12.0 | as they are written (`reading_version = 1`) |
+| The study | Twins, such as 1 and 1.0, are read | A labelled number of an SPSS or Stata file is read |
+|---|---|---|
+| is private | alike | by its label alone, unless the site declares `fixed_codes` |
+| is exact | alike, unless both are listed (`twin_levels`) | as with `fixed_codes` |
 
-| The study | A labelled number of an SPSS or Stata file is read |
-|---|---|
-| is private | by its label alone, unless the site declares `fixed_codes` |
-| is exact | as with `fixed_codes` |
-| began with fedbucket 0.10.0 | as with `fixed_codes` and `filler_labels` |
-| began earlier | as missing |
-
-No study setting selects the reading, so that no study needs a newer party for it. The client marks each study that it
-begins instead.
+All other rules follow from `FileFormat.reading_version`. No study setting selects it, so a coordinator cannot ask for
+an older one. The client marks each study that it begins instead. A study whose reading this version lacks is refused.
 """
 
-import logging
 from contextlib import suppress
 from pathlib import PurePath
-from typing import TypeVar
+from typing import Self, TypeVar
+
+from pydantic import Field
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, find
-from fedbucket.protocol.errors import AlreadyExists
+from fedbucket.protocol.errors import AlreadyExists, RetiredStudy
+from fedbucket.protocol.readings import require_known_reading
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, FileFormat
+from fedbucket.protocol.settings.fields import absent_unless_used
+from fedbucket.protocol.settings.file_format import OLDEST_READING
+from fedbucket.protocol.settings.retired import LAST_RELEASE
 from fedbucket.protocol.stores import Store
+from fedbucket.protocol.versions import Version
 from fedbucket.tables.formats.workbooks import STATISTICAL
 from fedbucket.tables.rows.respelling import with_twin_levels
 
-log = logging.getLogger(__name__)
-
 _MAY_HAVE_LABELS = ("", *STATISTICAL)  # the suffixes of `data`; a folder has none
+_NEEDED_RELEASES = {3: "0.13.0"}  # by reading
 _Mark = TypeVar("_Mark", bound=Document)
 
 
-class StartedReading(Document):
-    """`S/decisions/labelled-numbers.json`. Version 0.10.0 writes an empty object, and never reads its content."""
+class ReadingMark(Document):
+    """`S/decisions/reading.json` and `approvals/S/reading.json`: the `reading_version` of the study S.
+
+    Attributes:
+        needs_fedbucket: the first release with this reading. Release 0.12.0 accepts any `version`, and then reads by
+            its own rules, so every later reading has this field, which that release refuses.
+    """
+
+    version: int
+    needs_fedbucket: Version | None = Field(None, exclude_if=absent_unless_used)
+
+    @classmethod
+    def of(cls, version: int) -> Self:
+        """Return the mark to store for a reading."""
+        return cls(version=version, needs_fedbucket=None if version == OLDEST_READING else _NEEDED_RELEASES[version])
+
+    def require_known(self, study: str) -> int:
+        """Return the version; raises RetiredStudy or UpgradeNeeded if this release does not have it."""
+        if self.version < OLDEST_READING:
+            raise retired_reading(study)
+        require_known_reading(self.version, study, self.needs_fedbucket)
+        return self.version
+
+
+class LabelMark(Document):
+    """`S/decisions/labelled-numbers.json`, which belongs to reading 2. Release 0.10.0 wrote an empty object."""
 
     by_label: bool = False
 
 
-class ReadingVersion(Document):
-    """`S/decisions/reading.json` and `approvals/S/reading.json`: the `reading_version` of the study S."""
-
-    version: int
+def retired_reading(study: str) -> RetiredStudy:
+    """Return the error for a study that reads cells as a release before 0.12.0 did."""
+    return RetiredStudy(
+        f"{study} was approved or begun with a retired reading of cells, and another reading would move rows across "
+        f"its hold-out: finish or evaluate it with fedbucket {LAST_RELEASE}, or leave it and start a new study"
+    )
 
 
 def keep_started_reading(client: ClientSettings, settings: FederationSettings, state: Store | None) -> ClientSettings:
-    """Return the client's settings with the reading of the study's first release. Call it before that release."""
+    """Return the client's settings with the reading of the study's first release. Call it before that release.
+
+    Raises:
+        RetiredStudy, UpgradeNeeded: this release does not have that reading.
+    """
+    if state is not None and settings.table is not None and not _has_released(state, settings.name):
+        version = (client.file or FileFormat()).reading_version
+        _create_once(state, str(keys.FirstReading(settings.name)), ReadingMark.of(version))
+        if _may_have_labels(client, settings):  # for 0.12.0, which may continue a study with reading 2
+            _create_once(state, str(keys.LabelledNumbers(settings.name)), LabelMark(by_label=True))
+    return with_started_reading(client, settings, state)
+
+
+def with_started_reading(client: ClientSettings, settings: FederationSettings, state: Store | None) -> ClientSettings:
+    """Like `keep_started_reading`, but store nothing. A study that has not begun keeps the reading in `client`."""
     client = with_exact_reading(client, settings)
     if state is None or settings.table is None:
         return client
     study = settings.name
-    current = ReadingVersion(version=(client.file or FileFormat()).reading_version)
-    first = _find_or_mark(state, study, str(keys.FirstReading(study)), current)
-    client = with_reading_version(client, first)
-    if not may_have_labels(client, settings):
+    mark = _find_mark(state, study, str(keys.FirstReading(study)), ReadingMark)
+    if mark is None:
         return client
-    reading = _find_or_mark(state, study, str(keys.LabelledNumbers(study)), StartedReading(by_label=True))
-    if reading is not None:
-        return client if reading.by_label else with_reading_by_code(client)
-    if PurePath(client.data).suffix:
-        log.warning(
-            "%s began with an earlier reading of %s: labelled numbers count as missing", settings.name, client.data
-        )
-    return without_labelled_numbers(client)
+    version = mark.require_known(study)
+    if version == OLDEST_READING and _may_have_labels(client, settings):
+        labels = _find_mark(state, study, str(keys.LabelledNumbers(study)), LabelMark)
+        if labels is not None and not labels.by_label:
+            raise retired_reading(study)
+    return with_reading_version(client, version)
 
 
-def _find_or_mark(state: Store, study: str, key: str, mark: _Mark) -> _Mark | None:
-    """Return the study's mark, after writing it if nothing is released yet; None if the study began without one."""
-    reading = find(state, key, type(mark))
-    if reading is not None:
-        return reading
-    releases = [keys.parse(info.key) for info in state.list(keys.releases(study))]
-    if not any(isinstance(release, keys.Release) and not release.withdrawn for release in releases):
-        with suppress(AlreadyExists):
-            state.create(key, mark.to_bytes())
-    return find(state, key, type(mark))  # another process may have written both since the first check
+def _find_mark(state: Store, study: str, key: str, kind: type[_Mark]) -> _Mark | None:
+    """Return a mark; None if nothing is released yet. Raises RetiredStudy if the study began without the mark."""
+    mark = find(state, key, kind)
+    if mark is not None or not _has_released(state, study):
+        return mark
+    mark = find(state, key, kind)  # another process may have written both since the first read
+    if mark is None:
+        raise retired_reading(study)
+    return mark
+
+
+def _has_released(state: Store, study: str) -> bool:
+    releases = (keys.parse(info.key) for info in state.list(keys.releases(study)))
+    return any(isinstance(release, keys.Release) and not release.withdrawn for release in releases)
+
+
+def _create_once(state: Store, key: str, mark: Document) -> None:
+    with suppress(AlreadyExists):
+        state.create(key, mark.to_bytes())
 
 
 def is_reading_of(started: ClientSettings, client: ClientSettings) -> bool:
     """Return whether `keep_started_reading` can have returned `started` for these settings."""
-    started = _without_spelling_rules(started)
-    client = _without_spelling_rules(client)
-    exact = _declare(client, fixed_codes=True)
-    earliest = (without_labelled_numbers(client), without_labelled_numbers(exact))
-    return started in (client, exact, with_reading_by_code(client), *earliest)
+    started = _without_study_rules(started)
+    client = _without_study_rules(client)
+    return started in (client, _declare(client, fixed_codes=True))
 
 
-def _without_spelling_rules(client: ClientSettings) -> ClientSettings:
-    return _declare(client, twin_levels=False, reading_version=1)
+def _without_study_rules(client: ClientSettings) -> ClientSettings:
+    return _declare(client, twin_levels=False, reading_version=OLDEST_READING)
 
 
-def may_have_labels(client: ClientSettings, settings: FederationSettings) -> bool:
-    """Return whether a study may read value labels from the client's data."""
+def _may_have_labels(client: ClientSettings, settings: FederationSettings) -> bool:
     reads_labels = settings.table is not None and settings.table.version > 1
     return reads_labels and PurePath(client.data).suffix.lower() in _MAY_HAVE_LABELS
 
@@ -109,25 +148,14 @@ def with_exact_reading(client: ClientSettings, settings: FederationSettings) -> 
         return _declare(client, twin_levels=False) if declared.twin_levels else client
     if with_twin_levels(declared, settings.table).twin_levels:
         client = _declare(client, twin_levels=True)
-    return _declare(client, fixed_codes=True) if may_have_labels(client, settings) else client
+    return _declare(client, fixed_codes=True) if _may_have_labels(client, settings) else client
 
 
-def with_reading_version(client: ClientSettings, mark: ReadingVersion | None) -> ClientSettings:
-    """Return the client's settings with a study's `reading_version`. Only the first version left no mark."""
-    version = mark.version if mark else 1
+def with_reading_version(client: ClientSettings, version: int) -> ClientSettings:
+    """Return the client's settings with a study's `reading_version`."""
     if version == (client.file or FileFormat()).reading_version:
         return client
     return _declare(client, reading_version=version)
-
-
-def with_reading_by_code(client: ClientSettings) -> ClientSettings:
-    """Return the client's settings with the reading of version 0.10.0."""
-    return _declare(client, fixed_codes=True, filler_labels=True)
-
-
-def without_labelled_numbers(client: ClientSettings) -> ClientSettings:
-    """Return the client's settings with the reading of the versions before 0.10.0."""
-    return _declare(client, labelled_numbers=False, filler_labels=True)
 
 
 def _declare(client: ClientSettings, **settings: int) -> ClientSettings:

@@ -17,6 +17,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import TaskError, TooFewRows
 from fedbucket.protocol.model_file import PERSONALIZED, PRIVACY, TABLE
 from fedbucket.protocol.public import BASE
+from fedbucket.protocol.readings import read_model_reading, record_model_reading
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.weights import layout
 from fedbucket.tables.rows.encoding import Floats
@@ -124,7 +125,8 @@ def dump_personalized(model: Personalized, global_model: bytes, client: str, tab
     metadata["global_sha256"] = sha256(global_model)
     if table:
         metadata[TABLE] = table.to_bytes().decode()
-    return layout.dump(model.tensors, metadata)
+    reading = read_model_reading(inherited, "the global model")
+    return layout.dump(model.tensors, record_model_reading(metadata, reading))
 
 
 def measure_loss(scores: Floats, targets: NDArray[Any]) -> tuple[float, Floats]:

@@ -6,6 +6,7 @@ As for a site's table, a `[file]` section declares how the file is written.
 from pathlib import PurePath
 
 from fedbucket.client.data import data_source
+from fedbucket.local.run_reading import find_run_reading
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import FileFormat, Table
 from fedbucket.protocol.visible import escape_invisible
@@ -27,12 +28,12 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
     source = data_source(federation.path, local.test, download_folder)
     has_fixed_sites = any(client.file and client.file.fixed_codes for client in federation.clients.values())
     reads_codes = has_fixed_sites or not federation.settings.uses_dp
-    declared = local.file or FileFormat()
+    declared = (local.file or FileFormat()).model_copy(update={"reading_version": find_run_reading(federation, run)})
     if federation.settings.table is not None and not federation.settings.uses_dp:
         declared = with_twin_levels(declared, federation.settings.table)
     if reads_codes and PurePath(local.test).suffix.lower() in STATISTICAL:  # read it as the sites' files are read
         return with_fixed_codes(Source.of(source, declared))
-    if local.file or declared.twin_levels:
+    if local.file or declared != FileFormat():
         return Source.of(source, declared)
     return source
 

@@ -26,8 +26,8 @@ def open_party(package, state, version):
         def run(directory, *words, expected=0):
             print(json.dumps([str(word) for word in (directory, *words)]), file=party.stdin, flush=True)
             status, stdout, all_output = json.loads(party.stdout.readline())
-            assert status == expected, f"{words}: {all_output}"
-            return stdout if status == 0 else " ".join(all_output.split())
+            assert expected in (status, None), f"{words}: {all_output}"
+            return stdout if expected == 0 else " ".join(all_output.split())
 
         assert party.stdout.readline().strip() == version
         yield run
@@ -61,7 +61,7 @@ class MixedConsortium:
         parent(root, "invite", "pilot/federation.toml", "--parent", self.url, "--name", "grove")
         for site, member in self.members.items():
             (root / site).mkdir()
-            options = ("--id", site, "--data", f"../{site}.csv", "--budget", 30, "--no-require-dp")
+            options = ("--id", site, "--data", f"../{site}.csv", "--budget", 30, "--no-require-dp", "--new-ledger")
             member(root / site, "join", "../grove.invitation.json", *options)
         admitted = parent(root, "admit", *(f"{site}/{site}.card.json" for site in SITES), "--parent", self.url)
         (self.fingerprint,) = re.findall(r"fingerprint: (\S+)", admitted)

@@ -1,66 +1,81 @@
 """Apply to a member's file what its approval of a study has fixed: its own missing codes, and how cells are read.
 
-An approval without the mark `approvals/S/reading.json` predates fedbucket 0.12.0, and has `reading_version = 1`.
-
-An approval without the mark `approvals/S/labels.json` was given before fedbucket 0.11.0. Its study reads labelled cells
-by their codes, as the approver saw them, and ignores the setting `fixed_codes`.
+An approval without the mark `approvals/S/reading.json` predates fedbucket 0.12.0, and its reading is retired.
 """
 
 from contextlib import suppress
 
+from fedbucket.client.consortium.approvals import Approval
 from fedbucket.client.consortium.own_codes import declare_codes, read_approved_codes, with_own_codes
+from fedbucket.client.private_state import open_state
 from fedbucket.client.started_reading import (
-    ReadingVersion,
-    may_have_labels,
+    ReadingMark,
+    retired_reading,
     with_exact_reading,
-    with_reading_by_code,
     with_reading_version,
+    with_started_reading,
 )
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.errors import AlreadyExists
-from fedbucket.protocol.settings import ClientSettings, FederationSettings, FileFormat
-from fedbucket.protocol.stores import Store, exists, open_store
+from fedbucket.protocol.errors import AlreadyExists, SettingsError, StoreError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.settings.file_format import NEWEST_READING
+from fedbucket.protocol.stores import Store, open_store
 
-_NEWEST_READING = ReadingVersion(version=FileFormat().reading_version)
 
-
-def record_label_reading(approvals: Store, settings: FederationSettings) -> None:
+def record_reading(approvals: Store, settings: FederationSettings) -> None:
     """Mark a table study before its approval is stored."""
     if settings.table is None:
         return
-    with suppress(AlreadyExists):
+    with suppress(AlreadyExists):  # without it, a function of 0.12.0 would report a changed table, and not the mark
         approvals.create(str(keys.ApprovedLabels(settings.name)), b"{}\n")
     with suppress(AlreadyExists):
-        approvals.create(str(keys.ApprovedReading(settings.name)), _NEWEST_READING.to_bytes())
-
-
-def is_approved_by_code(approvals: Store, study: str) -> bool:
-    """Return whether a study has an approval without the mark."""
-    return not exists(approvals, str(keys.ApprovedLabels(study))) and exists(approvals, str(keys.Approval(study)))
+        approvals.create(str(keys.ApprovedReading(settings.name)), ReadingMark.of(NEWEST_READING).to_bytes())
 
 
 def with_approved_reading(approvals: Store, client: ClientSettings, settings: FederationSettings) -> ClientSettings:
-    """Return the settings of an approved study's table, as its rounds read it."""
+    """Return the settings of an approved study's table, as its rounds read it; raises RetiredStudy, UpgradeNeeded."""
     client = declare_codes(client, read_approved_codes(approvals, settings))
-    return _with_approved_rules(approvals, client, settings)
+    return _with_approved_version(approvals, client, settings)
 
 
 def with_study_reading(client: ClientSettings, settings: FederationSettings) -> ClientSettings:
-    """Return the settings of a study's table as its rounds read it, or as they would after an approval."""
-    client = with_exact_reading(with_own_codes(client, settings), settings)
-    if client.approvals is None or settings.study is None:
-        return client
-    return _with_approved_rules(open_store(client.approvals, client.identity), client, settings)
+    """Return the settings of a study's table as its rounds read it, or as they would after an approval.
 
-
-def _with_approved_rules(approvals: Store, client: ClientSettings, settings: FederationSettings) -> ClientSettings:
+    Raises:
+        RetiredStudy, UpgradeNeeded: this release does not have the study's reading.
+    """
     if settings.table is None:
         return client
-    mark = find(approvals, str(keys.ApprovedReading(settings.name)), ReadingVersion)
-    if mark is None and not exists(approvals, str(keys.Approval(settings.name))):
-        mark = _NEWEST_READING
-    client = with_reading_version(client, mark)
-    if may_have_labels(client, settings) and is_approved_by_code(approvals, settings.name):
-        return with_reading_by_code(client)
+    state = open_state(client.state, client.identity) if client.state else None
+    return with_started_reading(_with_approval(client, settings), settings, state)
+
+
+def preview_study_reading(client: ClientSettings, settings: FederationSettings) -> ClientSettings:
+    """Like `with_study_reading`, for a data check, which must also work before the private state exists.
+
+    As in `preview_holdout_key`, a study outside a consortium reads that state only if it is on a local disk.
+    """
+    if settings.in_consortium or (client.state or "").startswith("file://"):
+        with suppress(StoreError, SettingsError, OSError):  # the first round reports an unreadable state
+            return with_study_reading(client, settings)
+    return with_exact_reading(_with_approval(client, settings), settings)
+
+
+def _with_approval(client: ClientSettings, settings: FederationSettings) -> ClientSettings:
+    if client.approvals is None or settings.study is None:
+        return client
+    approvals = open_store(client.approvals, client.identity)
+    return _with_approved_version(approvals, with_own_codes(client, settings), settings)
+
+
+def _with_approved_version(approvals: Store, client: ClientSettings, settings: FederationSettings) -> ClientSettings:
+    if settings.table is None:
+        return client
+    mark = find(approvals, str(keys.ApprovedReading(settings.name)), ReadingMark)
+    if mark is not None:
+        return with_reading_version(client, mark.require_known(settings.name))
+    approval = find(approvals, str(keys.Approval(settings.name)), Approval)
+    if approval is not None and approval.answer == "ready":  # a refusal has no mark
+        raise retired_reading(settings.name)
     return client

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from fedbucket.client.blocks import ClientBlocks
 from fedbucket.client.consortium.approvals import Approval, Revocation, check_approval, find_approval, has_ended
-from fedbucket.client.consortium.approved_reading import record_label_reading
+from fedbucket.client.consortium.approved_reading import record_reading
 from fedbucket.client.consortium.bindings import BoundTable, describe_remedy, has_released, observe_table, record_table
 from fedbucket.client.consortium.budgets import free_reservations, reserve_cost
 from fedbucket.client.consortium.member import Member
@@ -44,7 +44,7 @@ def record_approval(
         # The table is recorded first, so that no approval ever exists without it.
         record_table(member, settings.name, reviewed, approval.approver)
         record_own_codes(member.approvals, member.client.settings, settings)
-        record_label_reading(member.approvals, settings)
+        record_reading(member.approvals, settings)
     try:
         member.approvals.create(str(keys.Approval(settings.name)), approval.to_bytes())
     except AlreadyExists:

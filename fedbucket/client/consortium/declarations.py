@@ -13,7 +13,8 @@ from typing import Any
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import FileFormat, Table
 
-_SETTINGS_FOR_ALL_COLUMNS = {"value_labels", "labelled_numbers", "fixed_codes", "filler_labels", "row_names"}
+_SETTINGS_FOR_ALL_COLUMNS = {"value_labels", "fixed_codes", "row_names"}
+_RETIRED_SETTINGS = {"labelled_numbers", "filler_labels"}  # stored only with a value that selects a retired reading
 _SETTINGS_BY_COLUMN_KIND = {"numeric": {"decimal", "thousands"}, "date": {"date_format"}, "category": {"written_as"}}
 
 
@@ -21,6 +22,11 @@ class Declarations(Document):
     """`table.N.file.json`: for each column of a study, the `[file]` settings that differ from their defaults."""
 
     columns: dict[str, dict[str, Any]]
+
+    @property
+    def has_retired_reading(self) -> bool:
+        """Whether an earlier release recorded a setting that selects a retired reading of cells."""
+        return any(_RETIRED_SETTINGS.intersection(settings) for settings in self.columns.values())
 
 
 def read_declarations(declared: FileFormat | None, table: Table | None) -> Declarations:

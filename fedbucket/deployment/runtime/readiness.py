@@ -8,6 +8,7 @@ from pathlib import Path
 
 from fedbucket.client.blocks import choose_engine
 from fedbucket.client.bucket_images import DigestCache, locate_images
+from fedbucket.client.consortium.approved_reading import preview_study_reading
 from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.table_choice import select_table
 from fedbucket.deployment.runtime.function_space import require_room_for_data
@@ -36,7 +37,7 @@ def check_header(
         return
     if settings.table is None and not is_function:
         return
-    site = select_table(client, settings)
+    site = preview_study_reading(select_table(client, settings), settings)
     try:
         if is_function:
             require_room_for_data(site, folder, settings.table)

@@ -21,6 +21,7 @@ from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.prediction.explanation import Explanation
+from fedbucket.learners.prediction.frames import open_as_file
 from fedbucket.learners.prediction.input_check import UsualShares
 from fedbucket.learners.prediction.table_model import TableModel, check_tensors
 from fedbucket.learners.results.stored_notices import store_notices
@@ -30,6 +31,7 @@ from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.sums import State
+from fedbucket.tables.formats.sources import with_reading
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.wording import make_id
 
@@ -99,7 +101,10 @@ class AdditiveTableModel(TableModel):
 
     def personalize(self, own_rows: Any, site: str | None = None, *, person: str | None = None) -> TableModel:
         self.require_fitted("the model")
-        return kind_named(self.table.model).personalize_model(self, own_rows, site, person)
+        with open_as_file(own_rows, "own_rows") as path:
+            source = with_reading(path, self.reading_version)
+            personalized = kind_named(self.table.model).personalize_model(self, source, site, person)
+        return replace(personalized, reading_version=self.reading_version)
 
     @property
     def results(self) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from fedbucket.extras import require_extra
 from fedbucket.files import private_scratch
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
+from fedbucket.protocol.settings.file_format import NEWEST_READING
 from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.formats.raw import RawColumn, count_days, typed_text
 from fedbucket.tables.formats.reading import Block
@@ -23,7 +24,7 @@ from fedbucket.tables.rows.respelling import respell_text_block, with_twin_level
 _BLOCK_ROWS = 50_000
 
 
-def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
+def frame_blocks(table: Table, frame: Any, reading_version: int = NEWEST_READING) -> Iterator[Block]:
     """Yield the model's input columns in blocks of rows. `frame` is a data frame or a mapping from names to columns.
 
     Raises:
@@ -34,7 +35,7 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
     if len(lengths) > 1:
         raise TaskError(f"expected columns of one length, got lengths from {min(lengths)} to {max(lengths)}")
     row_count = lengths.pop()
-    declared = with_twin_levels(FileFormat(), table)
+    declared = with_twin_levels(FileFormat(reading_version=reading_version), table)
     for start in range(0, row_count, _BLOCK_ROWS):
         block = {
             name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS], table.version)

@@ -115,8 +115,8 @@ def _effective_declaration(model: TableModel, declared: FileFormat | None) -> Fi
         problem = next(list_unsupported_dates(model.table, declared), None)
         if problem:
             raise TaskError(problem)
-        return declared
-    return FileFormat()
+        return declared.model_copy(update={"reading_version": model.reading_version})
+    return FileFormat(reading_version=model.reading_version)
 
 
 def _list_missing_codes(declared: FileFormat, name: str, column: Numeric | Category | Date) -> list[str]:

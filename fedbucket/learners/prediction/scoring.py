@@ -12,6 +12,7 @@ from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.made_up import MARK_COLUMN
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.visible import escape_formulas
+from fedbucket.tables.formats.sources import with_reading
 from fedbucket.tables.rows.parsing import read_blocks_to_score
 
 
@@ -39,7 +40,7 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
         TaskError: the file is not a table, or lacks a column.
     """
     # Most models change nothing here. For a folder of images, an encoder model adds the images' paths to `keep`.
-    model, path, keep = model.prepare_scoring(path, keep)
+    model, path, keep = model.prepare_scoring(with_reading(path, model.reading_version), keep)
     keep = list(dict.fromkeys(keep))
     names = [model.prediction_name, *(f"probability_{name}" for name in model.classes)]
     if model.table.made_up:

@@ -246,7 +246,7 @@ class ApprovedCodes(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class ApprovedLabels(BaseKey):
-    """In a client's approval store: a mark that the approver reviewed a study with the setting `fixed_codes` known."""
+    """In a client's approval store: an empty mark of a table study, which functions of release 0.12.0 expect."""
 
     pattern = "{federation}/approvals/labels.json"
     federation: str

@@ -17,7 +17,7 @@ class Agreed(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class LabelledNumbers(BaseKey):
-    """A mark that the client has read the labelled numbers of its SPSS or Stata file since the study's first round."""
+    """A mark that the client has read an SPSS or Stata file by its labels since the study's first round."""
 
     pattern = "{federation}/decisions/labelled-numbers.json"
     federation: str

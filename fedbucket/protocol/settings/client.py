@@ -24,7 +24,7 @@ from fedbucket.protocol.settings.fields import (
     WatchedUrl,
     absent_unless_used,
 )
-from fedbucket.protocol.settings.file_format import FileFormat
+from fedbucket.protocol.settings.file_format import FileSection
 from fedbucket.protocol.settings.identity import Identity
 
 DEFAULT_TABLE = "default"
@@ -111,7 +111,7 @@ class NamedTable(Document):
     """
     budget: Budget | None = None
     """The budget of the table's ledger, if that ledger is separate."""
-    file: FileFormat | None = None
+    file: FileSection | None = None
 
 
 class ClientSettings(Document):
@@ -154,7 +154,7 @@ class ClientSettings(Document):
     """The column that identifies a person. Tables that share a ledger must identify the same persons."""
     tables: dict[Identifier, NamedTable] = Field({}, exclude_if=lambda tables: not tables)
     """The organisation's further tables, by its own names for them."""
-    file: FileFormat | None = Field(None, exclude_if=absent_unless_used)
+    file: FileSection | None = Field(None, exclude_if=absent_unless_used)
     """How the site's table is written."""
     encoder: str | None = Field(None, exclude_if=absent_unless_used)
     """The site's copy of the study's encoder, used instead of the Hugging Face Hub.

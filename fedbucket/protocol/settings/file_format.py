@@ -5,14 +5,21 @@ An *agreed* name, unit or level (a category's value) is the one in the study's s
 
 import codecs
 import io
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import Field, ValidationInfo, field_validator
+from pydantic import BeforeValidator, Field, ValidationInfo, field_validator
 
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Positive, Text, absent_unless_used
 
 Writing = Literal["codes", "labels"]
+
+OLDEST_READING = 2
+"""The `reading_version` of release 0.12.0. Earlier readings are retired."""
+NEWEST_READING = 3
+"""The `reading_version` of everything new."""
+# Settings of 0.12.0's `[file]`, each with the one value that selected no retired reading. That value has no effect.
+_FORMER_SETTINGS = {"labelled_numbers": True, "filler_labels": False, "reading_version": OLDEST_READING}
 
 
 class FileColumn(Document):
@@ -53,16 +60,14 @@ class FileFormat(Document):
     sheet: Text | None = None
     value_labels: bool = True
     """Whether SPSS and Stata codes are read as their labels."""
-    labelled_numbers: bool = Field(default=True, exclude_if=lambda keeps: keeps)
-    """Whether a labelled cell of such a file can keep its number. See `tables.rows.labelled_numbers`."""
     fixed_codes: bool = Field(default=False, exclude_if=lambda are_fixed: not are_fixed)
     """Whether such a file's codes come from a fixed codebook. Only then does a private study look at them."""
-    filler_labels: bool = Field(default=False, exclude_if=lambda are_read: not are_read)
-    """Whether a filler between a scale's labelled points, such as "..", is read like any label despite fixed codes."""
     twin_levels: bool = Field(default=False, exclude_if=lambda are_apart: not are_apart)
     """Whether two listed spellings of one value, such as 250 and 250.0, stay apart. Only an exact study sets it."""
-    reading_version: Literal[1, 2] = Field(2, exclude_if=lambda version: version == 2)
-    """The rules for cells. A study that was approved or begun before fedbucket 0.12.0 sets 1 (`started_reading`)."""
+    reading_version: int = Field(
+        NEWEST_READING, ge=OLDEST_READING, le=NEWEST_READING, exclude_if=lambda version: version == NEWEST_READING
+    )
+    """The rules for cells. A study or a model sets it, and a settings file cannot (`client.started_reading`)."""
     written_as: Writing | None = Field(None, exclude_if=absent_unless_used)
     decimal: Literal[".", ","] | None = None
     thousands: Literal["", ".", ",", " ", "'"] | None = None
@@ -92,7 +97,7 @@ class FileFormat(Document):
     @property
     def reads_by_label(self) -> bool:
         """Whether a labelled cell gets its number from its label alone."""
-        return self.labelled_numbers and not self.fixed_codes
+        return not self.fixed_codes
 
     def column(self, name: str) -> FileColumn:
         """Return the declaration of an agreed column, or the defaults."""
@@ -101,3 +106,19 @@ class FileFormat(Document):
     def find_writing(self, name: str) -> Writing | None:
         """Return whether an agreed category is declared to hold codes or labels."""
         return self.column(name).written_as or self.written_as
+
+
+def _drop_former_settings(section: Any) -> Any:
+    if not isinstance(section, dict):
+        return section
+    for name, idle_value in _FORMER_SETTINGS.items():
+        if section.get(name, idle_value) != idle_value:
+            raise ValueError(
+                f"expected no `{name}`, because each study chooses its reading of cells. Finish any study that has "
+                "begun with this line under fedbucket 0.12.0, and then delete the line"
+            )
+    return {name: value for name, value in section.items() if name not in _FORMER_SETTINGS}
+
+
+FileSection = Annotated[FileFormat, BeforeValidator(_drop_former_settings)]
+"""A `FileFormat` as a person writes it in a settings file, where it has no say in the reading."""

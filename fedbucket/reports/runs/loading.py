@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +12,10 @@ from fedbucket.learners.kind import TaskCode
 from fedbucket.learners.kinds import kind_named, kind_of_task
 from fedbucket.protocol.errors import SettingsError, TaskError
 from fedbucket.protocol.model_file import read_model_file
+from fedbucket.protocol.readings import read_model_reading
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.task_files import is_task, read_task_files
+from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.stored_settings import read_stored_settings
 
 Source = str | Path | Mapping[str, Callable[..., Any]]
@@ -32,7 +35,8 @@ def load_model(
     file = read_model_file(weights, source)  # None unless the file stores a table's schema
     # A personalised neural table model also stores a schema in its file, but it still needs its task.
     if file is not None and file.table.uses_sums:
-        return kind_named(file.table.model).load(file, source)
+        reading = read_model_reading(layout.layout_of(weights).metadata, source)
+        return replace(kind_named(file.table.model).load(file, source), reading_version=reading)
     code, table = _resolve_task(task)
     kind = kind_of_task(code)
     if kind.needs_torch:

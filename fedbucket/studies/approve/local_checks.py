@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from fedbucket.client.consortium.approved_reading import with_study_reading
+from fedbucket.client.consortium.approved_reading import preview_study_reading
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.consortium.tasks import detect_installed, find_task, list_task_files, read_installed
 from fedbucket.client.data import choose_download_scratch, client_source
@@ -103,7 +103,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     table_name = find_table_name(member.client.settings, settings)
     if table_name is None or describe_size_without_rows(member, settings):  # the review refuses either
         return LocalChecks(task_problem=_check_task(member, folder, settings), data="unchecked")
-    client = with_study_reading(member.client.settings.with_table(table_name), settings)
+    client = preview_study_reading(member.client.settings.with_table(table_name), settings)
 
     with private_scratch(choose_download_scratch(client)) as cache:
         checks = _check_data(member, client, folder, settings, task_path, cache)

@@ -61,5 +61,6 @@ def open_agreed_study(path: Path, name: str) -> tuple[Store, ClientSettings]:
     else:
         client = read_client(path)
         store = open_federation(client, name, str(path))
+        client = with_study_reading(client, read_settings(store, name))
     consent.check(client, name, read_settings(store, name))
     return store, client

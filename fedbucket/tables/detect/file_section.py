@@ -12,7 +12,7 @@ from fedbucket.protocol.settings.client import DEFAULT_TABLE
 from fedbucket.protocol.visible import is_visible
 
 # A study may add these settings to a site's own, for itself alone. Written into client.toml, they would apply to all.
-STUDY_READING = frozenset({"fixed_codes", "filler_labels", "twin_levels", "reading_version"})
+STUDY_READING = frozenset({"fixed_codes", "twin_levels", "reading_version"})
 
 
 def toml_value(value: Any) -> str:

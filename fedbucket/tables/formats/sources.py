@@ -83,6 +83,11 @@ def declaration_of(source: str | Path) -> FileFormat:
     return FileFormat()
 
 
+def with_reading(source: str | Path, version: int) -> Source:
+    """Return a source whose cells are read by the rules of this `reading_version`."""
+    return Source.of(source, declaration_of(source).model_copy(update={"reading_version": version}))
+
+
 def with_fixed_codes(source: str | Path) -> Source:
     """Return a source whose labelled cells may be read by their codes. A private study must not assume that."""
     return Source.of(source, declaration_of(source).model_copy(update={"fixed_codes": True}))

@@ -114,9 +114,8 @@ class LevelReader:
         self.index = LevelIndex.of(column)
         self._renamed = declared.column(name).levels or {}
         self._writing = declared.find_writing(name)
-        self._reads_label_codes = declared.labelled_numbers and (declared.fixed_codes or is_scored)
+        self._reads_label_codes = declared.fixed_codes or is_scored
         self._reads_amounts = declared.reads_by_label
-        self._reading_version = declared.reading_version
         key_of = self.index.key_of
         self._own_missing = set(map(key_of, (*declared.missing, *declared.column(name).missing))) - {""}
         self._missing = self._own_missing | set(map(key_of, column.missing_codes)) - {""}
@@ -151,7 +150,7 @@ class LevelReader:
 
     def _find_amount(self, label: str) -> int | None:
         """Return the level that equals a label's amount, unless the study gives that level another meaning."""
-        amount = read_stated_amount(label, reading_version=self._reading_version)
+        amount = read_stated_amount(label)
         level = None if math.isnan(amount) else self.index.find_code(f"{amount:.15g}")
         if level is None:
             return None

@@ -20,7 +20,6 @@ class NumberLabelReader:
         self._format = declared.column(name)
         self._limits = find_site_limits(name, column, declared)
         self._thousands = thousands
-        self._reading_version = declared.reading_version
         missing_codes = list_missing_codes(name, column, declared)
         self._missing_keys = set(map(level_key, missing_codes)) - {""}
         self._missing_numbers = {parse_number(code, thousands) for code in missing_codes}
@@ -32,7 +31,7 @@ class NumberLabelReader:
         code = self.find_agreed_code(label)
         if code is not None:
             return math.nan if self.is_declared_missing(code) else parse_number(code)
-        amount = read_stated_amount(label, self._limits, self._thousands, reading_version=self._reading_version)
+        amount = read_stated_amount(label, self._limits, self._thousands)
         converted = amount * self._format.factor + self._format.offset
         if amount in self._missing_numbers or not math.isfinite(converted):
             return math.nan

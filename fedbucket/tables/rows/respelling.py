@@ -1,7 +1,7 @@
 """Respell a column's cells before the schema sees them, so that no schema can tell twins such as 1 and 1.0 apart.
 
 A cell's new text depends only on its `plain_spelling`. Whatever levels, labels, missing codes, criteria or date formats
-then read it, they read its twins alike. Only `twin_levels` and `reading_version` of `[file]` make exceptions.
+then read it, they read its twins alike. Only `twin_levels` of `[file]` makes an exception.
 """
 
 import re
@@ -63,15 +63,11 @@ def respell_cells(
     cells: RawColumn, name: str, column: Numeric | Category | Date | None, declared: FileFormat
 ) -> RawColumn:
     """Return a column of `table.version = 2` as it is parsed. `column` is None unless the schema lists it."""
-    if declared.reading_version == 1:
-        return cells
     return _RespelledCells(cells, _choose_respelling(name, column, declared))
 
 
 def respell_text_block(table: Table, block: Block, declared: FileFormat) -> Block:
     """Return a block of `table.version = 1` as it is parsed. Its numbers are read by their values anyway."""
-    if declared.reading_version == 1:
-        return block
     respelled = dict(block)
     for name in block.keys() & table.columns.keys():
         column = table.columns[name]

@@ -22,7 +22,7 @@ def describe_twins(name: str, column: Category, texts: Iterable[str], declared: 
     if twins is None:
         return None
     listed = {*column.levels, *column.level_labels.values(), *(declared.column(name).levels or ())}
-    are_apart = listed.issuperset(twins) and (declared.twin_levels or declared.reading_version == 1)
+    are_apart = listed.issuperset(twins) and declared.twin_levels
     where = "here" if in_file else "in the study"
     return describe_pair(twins, where, are_apart=are_apart)
 

@@ -41,7 +41,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.client_buckets import read_client_for
 from fedbucket.reports.runs.lookup import require_newest_model
 from fedbucket.reports.runs.table_models import find_table_model, read_file_model
-from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.formats.sources import Source, with_reading
 from fedbucket.tables.rows.columns import parse_block
 from fedbucket.tables.rows.parsing import read_blocks_to_score
 from fedbucket.ui.console.case import CaseResult, describe_accuracy, describe_outcome, present_case
@@ -194,7 +194,8 @@ def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
         file_format = read_for_study(client_file).file
     # Warn if client.toml declares a file format that is not applied to this upload.
     notes = list_unapplied(party.source, client_file, model.table, read_for_study)
-    rows, detection_note = complete_declaration(Source.of(path, file_format), model.table)
+    source = with_reading(Source.of(path, file_format), model.reading_version)
+    rows, detection_note = complete_declaration(source, model.table)
     if detection_note:
         notes.append(detection_note)
     return rows, notes
@@ -241,6 +242,7 @@ def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, Input
 
 
 def _render_case(name: str, model: TableModel, case: dict[str, str], source: Source) -> str:
+    source = with_reading(source, model.reading_version)
     predictions, check = _score(model, source, keep=[])
     (only_block,) = read_blocks_to_score(source, model.table, verbatim=[])  # the case is its only row
     input_cells, _kept_cells = only_block

@@ -184,7 +184,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         output_count = len(self.model_.classes) or 1  # a regressor has no classes, and one output
         outputs = np.empty((len(frame), output_count))
         for model, is_at_site in self._choose_models(sites, len(frame)):
-            blocks = [model.score_block(block, check) for block in frame_blocks(model.table, frame[is_at_site])]
+            cells = frame_blocks(model.table, frame[is_at_site], model.reading_version)
+            blocks = [model.score_block(block, check) for block in cells]
             if blocks:
                 outputs[is_at_site] = np.concatenate(blocks)
 

@@ -125,7 +125,6 @@ def test_a_remark_beside_a_sheets_table_adds_no_column(tmp_path):
     write_workbook(path, {"rows": [["", "age", "y"], ["a", 30.0, 0.0], ["b", 40.0, 1.0, "checked"]]})
     assert read_names(path) == ["column 1", "age", "y"]
     assert judge_table(path, table_of({"column 4": NUMERIC})).checked.missing_columns == ("column 4",)
-    assert read(Source.of(path, FileFormat(reading_version=1)), "column 4") == ["", "checked"]
 
 
 def write_last_column(path, heading="", rows=120):
@@ -140,7 +139,6 @@ def test_a_last_column_without_a_heading_is_only_noted(tmp_path, judge):
     fitness = judge(source, TABLE)
     assert "'column 3' are not read" in fitness.notes[-1]
     assert (fitness.problems, fitness.notices) == ([], [])
-    assert judge(Source.of(source, FileFormat(title_lines=1, reading_version=1)), TABLE).notes == fitness.notes[:-1]
     assert judge(write_last_column(tmp_path / "rows.ods", "dose"), TABLE).notes == fitness.notes[:-1]
 
 

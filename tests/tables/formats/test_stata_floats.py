@@ -7,8 +7,7 @@ import pandas as pd
 import pyreadstat
 import pytest
 
-from fedbucket.protocol.settings import FileFormat
-from fedbucket.tables.formats.sources import Source, read_raw
+from fedbucket.tables.formats.sources import read_raw
 from tests.support.studies.parties import Parties
 
 WIDENED = "99.9000015258789"
@@ -41,11 +40,6 @@ def test_the_stored_type_decides(tmp_path):
     path = write(tmp_path / "rows.dta", [99.9], wide=[float(WIDENED)])
     assert read(path, "x") == ["99.9"]
     assert read(path, "wide") == [WIDENED]
-
-
-def test_an_earlier_study_keeps_the_widened_numbers(tmp_path):
-    path = write(tmp_path / "rows.dta", [99.9])
-    assert read(Source.of(path, FileFormat(reading_version=1)), "x") == [WIDENED]
 
 
 def test_labels_and_dates_of_floats_are_kept(tmp_path):

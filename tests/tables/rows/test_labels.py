@@ -5,10 +5,8 @@ import pandas as pd
 import pyreadstat
 import pytest
 
-from fedbucket.client.started_reading import is_reading_of, keep_started_reading
-from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.codes import ColumnCodes
-from fedbucket.protocol.settings import Category, ClientSettings, FileFormat, Numeric
+from fedbucket.protocol.settings import Category, FileFormat, Numeric
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.dictionaries.label_conflicts import compare_labels
@@ -18,7 +16,6 @@ from fedbucket.tables.formats.value_labels import LabelledCells
 from fedbucket.tables.rows.parsing import parse_raw
 from fedbucket.tables.schema.proposal import propose
 from tests.support.data.tables import schema, table_settings
-from tests.support.stores.buckets import Bucket, Clock
 
 SEX = {"1": "male", "2": "female"}
 SHIFTED = {"1": "0", "2": "1", "3": "2+"}
@@ -101,12 +98,6 @@ def test_a_point_of_a_scale_may_resemble_an_amount(code, label):
     assert read_number(code, label, (1, 5)) == code
 
 
-def test_without_labelled_numbers_the_files_codes_decide_nothing():
-    column = Numeric(kind="numeric", level_labels={"3": "many"})
-    for code in (3, 4):  # one more distinct value shifts the codes of `encode`
-        assert np.isnan(parse(column, LabelledCells([float(code)], {code: "many"}), labelled_numbers=False)).all()
-
-
 def test_limits_admit_a_point_of_a_scale():
     assert read_number(10, "right", (1, 10)) == 10
     assert read_number(-3, "strongly disagree", (-3, 3)) == -3
@@ -115,7 +106,6 @@ def test_limits_admit_a_point_of_a_scale():
 
 def test_declarations_and_encoded_numbers_come_first():
     assert read_number(0, "none", missing=("0",)) is None
-    assert read_number(0, "none", labelled_numbers=False) is None
     assert read_number(1, "250", (0, 500)) == 250
 
 
@@ -209,27 +199,3 @@ def test_a_draft_sees_labelled_numbers_and_scales_as_one_column(tmp_path):
     assert (drafted["children"].range, drafted["children"].missing) == ((0, 4), None)
     assert drafted["age"].range == (20, 73)
     assert drafted["side"].levels == ("left", "2", "3", "4", "right")
-
-
-@pytest.mark.parametrize("began_earlier", [False, True])
-def test_a_started_study_keeps_its_reading(began_earlier):
-    client = ClientSettings(id="a", data="rows.sav")
-    settings = table_settings()
-    state = Bucket(Clock())
-    if not began_earlier:
-        keep_started_reading(client, settings, state)
-    state.create(str(keys.Release(settings.name, 0)), b"sums")
-    declared = keep_started_reading(client, settings, state).file or FileFormat()
-    assert declared.labelled_numbers != began_earlier
-    assert declared.reads_by_label == (settings.uses_dp and not began_earlier)
-
-
-@pytest.mark.parametrize("fixed_codes", [False, True])
-def test_a_study_that_0_10_0_began_reads_by_code_whatever_the_site_declares(fixed_codes):
-    client = ClientSettings(id="a", data="rows.sav", file=FileFormat(fixed_codes=fixed_codes))
-    settings = table_settings()
-    state = Bucket(Clock())
-    state.create(str(keys.LabelledNumbers(settings.name)), b"{}\n")
-    started = keep_started_reading(client, settings, state)
-    assert started.file == FileFormat(fixed_codes=True, filler_labels=True)
-    assert is_reading_of(started, client)

@@ -185,8 +185,7 @@ def test_only_the_documented_exports_change_other_rows(tmp_path):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("declared", [{"reading_version": 1}, {"twin_levels": True}])
-def test_the_same_search_finds_the_twins_of_other_readings(tmp_path, declared):
+def test_the_same_search_finds_the_twins_of_an_exact_study(tmp_path):
     columns = ["codes", "compact dates", "dates"]
-    changes = +count_changes(tmp_path, ["rows.csv"], columns, **declared)
+    changes = +count_changes(tmp_path, ["rows.csv"], columns, twin_levels=True)
     assert {(case.column, case.version) for case in changes} == set(product(columns, [1, 2]))

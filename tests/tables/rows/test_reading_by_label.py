@@ -103,12 +103,11 @@ def test_neighbouring_files_differ_in_one_row_as_read(tmp_path):
     assert count_changed_tables(400, open_cells) == 0
 
 
-@pytest.mark.parametrize(("reading_version", "amount", "level"), [(2, 80, 1), (1, None, 2)])
-def test_only_a_new_study_reads_years_of_age_and_over(reading_version, amount, level):
+def test_years_of_age_and_over_state_an_amount():
     label = "80 years of age and over"
-    assert read_number(3, label, declared={"reading_version": reading_version}) == amount
+    assert read_number(3, label) == 80
     ages = Category(kind="category", levels=("79", "80"))
-    assert parse(ages, LabelledCells([3.0], {3: label}), reading_version=reading_version).values.tolist() == [level]
+    assert parse(ages, LabelledCells([3.0], {3: label})).values.tolist() == [1]
 
 
 @pytest.mark.parametrize(

@@ -77,17 +77,13 @@ def test_a_missing_code_matches_its_twin(tmp_path):
 
 @versions
 @pytest.mark.parametrize("declared", [None, FileFormat(twin_levels=True)])
-@pytest.mark.parametrize(
-    ("is_private", "has_begun", "expected"),
-    [(True, False, [1, 1, 2]), (False, False, [1, 0, 2]), (True, True, [1, 0, 2])],
-)
-def test_only_a_new_private_study_merges_listed_twins(tmp_path, version, declared, is_private, has_begun, expected):
+@pytest.mark.parametrize(("is_private", "expected"), [(True, [1, 1, 2]), (False, [1, 0, 2])])
+def test_only_a_private_study_merges_listed_twins(tmp_path, version, declared, is_private, expected):
     sections = {} if is_private else {"privacy": {"mechanism": "none"}}
     settings = table_settings(**sections).model_copy(update={"table": table_of({"x": ICD}, version=version)})
     client = ClientSettings(id="a", data="rows.csv", file=declared)
     state = Bucket(Clock())
-    if not has_begun:
-        keep_started_reading(client, settings, state)
+    keep_started_reading(client, settings, state)
     state.create(str(keys.Release(settings.name, 0)), b"sums")
     started = keep_started_reading(client, settings, state)
     assert read(tmp_path, ["250", "250.0", "401.0"], ICD, version, started.file) == expected

@@ -10,6 +10,7 @@ import click
 
 from fedbucket.client import consent
 from fedbucket.client.holdout_key import derive_holdout_key
+from fedbucket.client.started_reading import with_exact_reading, with_reading_version, with_started_reading
 from fedbucket.files import private_scratch
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.results.comparison import BEST_ALONE
@@ -19,6 +20,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import FINAL
+from fedbucket.protocol.readings import read_model_reading
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
@@ -109,7 +111,9 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
     if (folder.path / "buckets").is_dir():
         store, name = parent_bucket(str(folder.path), federation)
         settings, model = read_newest_model(client, store, name)
-        return _ModelToAdapt(client, settings, model, _find_holdout_key(folder, client, settings))
+        holdout_key = _find_holdout_key(folder, client, settings)
+        client = with_started_reading(_with_model_reading(client, settings, model), settings, folder.state(client.id))
+        return _ModelToAdapt(client, settings, model, holdout_key)
 
     summary = read_recorded_run(str(folder.path)).fields  # a simulated run has only its results
     settings = summary.parse_settings(str(folder.summary))
@@ -118,7 +122,17 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
     # `never_averaged` lists the sites without any update in the model. If that is all of them, the model is untrained.
     has_averaged_updates = set(summary.never_averaged) != set(settings.roster)
     require_usable(client, settings, has_averaged_updates)
-    return _ModelToAdapt(client, settings, folder.model.read_bytes(), folder.trial_holdout_key(client.id, settings))
+    model = folder.model.read_bytes()
+    client = _with_model_reading(client, settings, model)
+    return _ModelToAdapt(client, settings, model, folder.trial_holdout_key(client.id, settings))
+
+
+def _with_model_reading(client: ClientSettings, settings: FederationSettings, model: bytes) -> ClientSettings:
+    """Return the client's settings with the reading of a local run's model, for a run without its own marks."""
+    if settings.table is None:
+        return client
+    version = read_model_reading(layout.layout_of(model).metadata, settings.name)
+    return with_reading_version(with_exact_reading(client, settings), version)
 
 
 def _find_holdout_key(folder: RunFolder, client: ClientSettings, settings: FederationSettings) -> bytes | None:

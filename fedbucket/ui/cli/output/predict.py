@@ -24,7 +24,7 @@ from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import read_client_for
 from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.tables.formats.progress import show_reading
-from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.formats.sources import Source, with_reading
 from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.naming import STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, TABLE, TASK, plain_errors
@@ -103,7 +103,7 @@ def command(
             # A learned range has noise, and can miss a small site's values, although the model was trained on them.
             is_read_as_in_training = not unapplied and _is_own_data(table, client_file, study)
 
-            rows = _open_source(table, client, study, scratch)
+            rows = with_reading(_open_source(table, client, study, scratch), table_model.reading_version)
             # Detect the parts of the format that no [file] section declares.
             rows, format_note = complete_declaration(rows, table_model.table)
             if format_note:

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from fedbucket.client.consortium.approved_reading import with_study_reading
+from fedbucket.client.consortium.approved_reading import preview_study_reading
 from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.holdout_key import preview_holdout_key
 from fedbucket.client.started_reading import with_exact_reading
@@ -132,7 +132,7 @@ def _check_client(
     if table:
         client = with_exact_reading(select_named_table(client, table), settings)
     else:
-        client = with_study_reading(select_table(client, settings), settings)
+        client = preview_study_reading(select_table(client, settings), settings)
     with private_scratch(choose_download_scratch(client)) as cache:
         if settings.table is not None:
             report, lines = _check_table(path, client, settings, cache, fix)
@@ -164,7 +164,7 @@ def _check_table(
         _write_declaration(path, fitness.proposed, client.table_name)
         source = Source.of(source, fitness.proposed)
         fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
-        client = with_study_reading(read_client(path).with_table(client.table_name), settings)
+        client = preview_study_reading(read_client(path).with_table(client.table_name), settings)
     implausible = list_implausible(fitness.checked, settings.table, declaration_of(source))
     label_notices = compare_own_labels(client, settings)
     conflicts = [notice.line for notice in label_notices if notice.code == "data-unfit"]

@@ -67,7 +67,7 @@ def test_commands_that_every_rank_would_repeat_are_refused(command):
 
 
 def test_other_ranks_read_a_table_as_rank_0_does(tmp_path, monkeypatch):
-    declared = FileFormat(labelled_numbers=False, columns={"age": {"missing": ("999",)}})  # not in client.toml
+    declared = FileFormat(reading_version=2, columns={"age": {"missing": ("999",)}})  # not in client.toml
     sources = []
 
     def record_source(task, source, *_, **__):
