@@ -3,10 +3,12 @@
 import json
 import os
 import shutil
+import tomllib
 from pathlib import Path
 
 import pandas as pd
 import pytest
+import tomli_w
 from click.testing import CliRunner
 
 import fedbucket as library
@@ -150,6 +152,31 @@ def test_a_retired_reading_sends_and_charges_nothing(lost, caplog):
     assert not list(Path(lost).rglob("reading.json"))
     fedbucket("withdraw", "a/client.toml", "--study", "study", "--yes")
     fedbucket("client", "run", "a/client.toml", "--once")
+
+
+def test_an_approved_declaration_of_a_retired_reading_is_refused(caplog):
+    unpack_study(f"{RELEASE_COMMIT}/consortium-unfinished")
+    advance_to_open_round()
+    for path in Path("a").rglob("table*.file.json"):  # the member has deleted this line from client.toml
+        path.write_text('{"columns": {"dose": {"labelled_numbers": false}}}')
+    before = list_spending("a")
+    refusal("client", "run", "a/client.toml", "--once")
+    assert "retired reading" in caplog.text
+    assert list_spending("a") == before
+
+
+def test_a_stand_alone_study_is_evaluated_with_its_reading(readings):
+    unpack_study(f"{RELEASE_COMMIT}/additive-finished")
+    client = Path("study/clients/a.toml")
+    settings = tomllib.loads(client.read_text()) | {"state": Path("run/private/a").resolve().as_uri()}
+    settings["agreement"][0]["parent"] = Path("run/buckets/parent").resolve().as_uri()
+    client.write_text(tomli_w.dumps(settings))
+    fedbucket("client", "evaluate", client)
+    fedbucket("client", "personalize", client, "--run", "run", "--out", "own.safetensors")
+    assert set(readings) == {2}
+    remove_marks("run")
+    assert "fedbucket 0.12.0" in refusal("client", "evaluate", client)
+    assert "fedbucket 0.12.0" in refusal("client", "personalize", client, "--run", "run", "--out", "own.safetensors")
 
 
 def test_a_retired_reading_still_opens():
