@@ -13,6 +13,7 @@ from click.testing import CliRunner
 
 import fedbucket as library
 from fedbucket.learners.prediction import frames
+from fedbucket.protocol.settings import read_federation
 from fedbucket.tables.rows import parsing
 from fedbucket.ui.cli import main
 from tests.compatibility.make_fixtures import RELEASE_COMMIT, unpack_study
@@ -170,6 +171,7 @@ def test_a_stand_alone_study_is_evaluated_with_its_reading(readings):
     client = Path("study/clients/a.toml")
     settings = tomllib.loads(client.read_text()) | {"state": Path("run/private/a").resolve().as_uri()}
     settings["agreement"][0]["parent"] = Path("run/buckets/parent").resolve().as_uri()
+    settings["agreement"][0]["settings_sha256"] = read_federation(Path("study/federation.toml")).sha256
     client.write_text(tomli_w.dumps(settings))
     fedbucket("client", "evaluate", client)
     fedbucket("client", "personalize", client, "--run", "run", "--out", "own.safetensors")
