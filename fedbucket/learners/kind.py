@@ -61,6 +61,8 @@ class ModelKind(ABC):
         result_fields: the fields of summary.json that `export --to json` copies.
         init_file: the name of a file beside federation.toml whose content is embedded in global model 0, such as
             the model that a validation study validates.
+        stored_models: the classes that `load` returns, by the name under which a pickled estimator stores them. These
+            names, and those of the classes' fields, are a stored format (`learners.plain_models`).
     """
 
     needs_torch: ClassVar[bool] = False
@@ -72,6 +74,7 @@ class ModelKind(ABC):
     keeps_full_quorum: ClassVar[bool] = False
     result_fields: ClassVar[tuple[str, ...]] = ("row_flow", "tables")
     init_file: ClassVar[str | None] = None
+    stored_models: ClassVar[Mapping[str, "type[TableModel]"]] = {}
 
     def __init__(self, settings: FederationSettings, task: TaskCode | None = None) -> None:
         self.settings = settings

@@ -49,13 +49,6 @@ class Document(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
 
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Unpickle a document, such as in a saved estimator. Fields added since it was saved get their defaults."""
-        super().__setstate__(state)
-        for name, field in type(self).model_fields.items():
-            if name not in vars(self) and not field.is_required():
-                vars(self)[name] = field.get_default(call_default_factory=True)
-
     def to_bytes(self) -> bytes:
         """Return the canonical encoding: UTF-8, sorted keys, two spaces of indentation and a final newline."""
         content = self.model_dump(mode="json")

@@ -11,13 +11,13 @@ from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.reliability import warn_of_noise
-from fedbucket.learners.additive.table_model import load_additive
+from fedbucket.learners.additive.table_model import AdditiveTableModel, load_additive
 from fedbucket.learners.evaluation.forecast import warn_of_no_score
 from fedbucket.learners.kind import Description
 from fedbucket.learners.prediction.table_model import Predictor, TableModel
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.privacy import EXACT_SITE_DISCLOSURE, NOISED_SITE_DISCLOSURE
-from fedbucket.learners.stacking.stack import WEIGHTS, load_stack
+from fedbucket.learners.stacking.stack import WEIGHTS, StackedTableModel, load_stack
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import StudyParameters, study_of
@@ -34,6 +34,10 @@ class AdditiveKind(SumKind):
     """One curve per column, with optional interactions and site effects, for classification and regression."""
 
     can_personalize = True
+    stored_models: ClassVar[Mapping[str, type[TableModel]]] = {
+        "additive": AdditiveTableModel,
+        "stack": StackedTableModel,
+    }
     result_fields = (*SumKind.result_fields, "site_effects_score")
     # The purpose of each kind of round, as it is shown to users.
     purposes: ClassVar[Mapping[str, str]] = {

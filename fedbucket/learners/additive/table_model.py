@@ -70,6 +70,7 @@ class AdditiveTableModel(TableModel):
     """
 
     predictor: AdditiveModel
+    evaluation: Evaluation | None = None
     closed_categories: frozenset[str] = frozenset()
     site_effects_score: float | None = None
     study_noise: float = 0.0

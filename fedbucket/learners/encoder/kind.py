@@ -1,13 +1,14 @@
 """The kind of study that fits a linear classifier to a pretrained encoder's embeddings."""
 
 import math
+from collections.abc import Mapping
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from fedbucket.learners.encoder.baseline import fit_baseline
 from fedbucket.learners.encoder.head import Head, embedded_rows, encoder_of
 from fedbucket.learners.encoder.learner import HeadLearner
-from fedbucket.learners.encoder.table_model import load_head
+from fedbucket.learners.encoder.table_model import EncoderTableModel, load_head
 from fedbucket.learners.evaluation.forecast import warn_of_no_score
 from fedbucket.learners.kind import Description
 from fedbucket.learners.prediction.table_model import TableModel
@@ -37,6 +38,7 @@ class EncoderKind(SumKind):
     needs_complete_rows = True
     default_rounds = 25
     keeps_full_quorum = True
+    stored_models: ClassVar[Mapping[str, type[TableModel]]] = {"encoder": EncoderTableModel}
     purposes = {  # noqa: RUF012
         **SumKind.purposes,
         "centre": "to centre the embeddings",

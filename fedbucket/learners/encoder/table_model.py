@@ -46,6 +46,7 @@ class EncoderTableModel(TableModel):
     """
 
     predictor: Head
+    evaluation: Evaluation | None = None
     encoder_folder: Path | None = None
     image_folder: Path = Path()
 

@@ -3,12 +3,13 @@
 torch is imported only on demand, because the coordinator must be able to run without it.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 from uuid import uuid4
 
 from fedbucket.learners.kind import TaskCode
-from fedbucket.learners.neural.dense import load_dense
+from fedbucket.learners.neural.dense import DenseTableModel, load_dense
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.tasks.code import approved_digest
 from fedbucket.learners.tasks.kind import TaskKind
@@ -30,6 +31,7 @@ class NeuralKind(TaskKind):
 
     needs_torch = True
     can_personalize = True
+    stored_models: ClassVar[Mapping[str, type[TableModel]]] = {"dense": DenseTableModel}
     preloads = ("fedbucket.learners.neural.site",)
 
     _loaded_task: "Task | None" = None

@@ -1,6 +1,7 @@
 """Boosted trees as a kind of model."""
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -12,7 +13,7 @@ from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.learners.trees.learner import TreesLearner
 from fedbucket.learners.trees.model import BoostedTrees, read_schedule
-from fedbucket.learners.trees.table_model import load_trees
+from fedbucket.learners.trees.table_model import TreesTableModel, load_trees
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
@@ -35,6 +36,7 @@ class TreesKind(SumKind):
 
     default_rounds = 26  # the two binning and two evaluation rounds bring the total to 30
     keeps_full_quorum = True  # with secure aggregation, `fedbucket start` keeps a quorum of all sites
+    stored_models: ClassVar[Mapping[str, type[TableModel]]] = {"trees": TreesTableModel}
     purposes = {**SumKind.purposes, "grid": "to find the value ranges", "zoom": "to place bins"}  # noqa: RUF012
 
     @classmethod

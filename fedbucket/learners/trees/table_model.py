@@ -47,6 +47,7 @@ class TreesTableModel(TableModel):
     """
 
     predictor: BoostedTrees
+    evaluation: Evaluation | None = None
     state: State = field(default_factory=dict)
     has_counted_all: bool = True
     is_row_independent = True

@@ -1,11 +1,13 @@
 """`Result`, a run's findings in the Python API: its answer in words, and its tables as numbers."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
+from typing import Any
 
 from fedbucket.extras import wrap_user_errors
 from fedbucket.learners.results.exhibits import Table
+from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.learners.results.stored_tables import DataTable, tabulate_estimates
 from fedbucket.reports.content.ending import explain_no_answer
 from fedbucket.reports.content.recorded import Recorded
@@ -35,7 +37,6 @@ class Result:
 
     def __init__(self, recorded: Recorded, reword: Callable[[str], str] = str) -> None:
         self.notices = tuple(notice.reworded(reword) for notice in recorded.result.notices)
-        # The findings. Pickled estimators store them under this name, so it must not change.
         self._found = replace(recorded.result, notices=self.notices)
         self._recorded = recorded
         self.answer = str(self._found.answer) if self._found.answer else None
@@ -99,20 +100,27 @@ class Result:
         return render_cell(self._found, self.answer or explain_no_answer(self._recorded.run), self.privacy)
 
 
-def remove_exact_figures(result: Result, model_fields: Collection[str]) -> Result:
-    """Return a result with only its notices and the numbers released under DP. A result without DP is unchanged.
+def dump_result(result: Result, model_fields: Collection[str]) -> dict[str, Any]:
+    """Return a result's records as plain data. Under DP, they hold only its notices and the released numbers.
 
     Args:
         model_fields: the fields of the summary that were read from the released model.
     """
-    if not result._recorded.run.private:
-        return result
-    notices = tuple(remove_exact_count(notice) for notice in result.notices)
-    released = Result(select_released(result._recorded, model_fields, notices))
-    # The new result has rebuilt its notices from the reduced summary, which can reorder and reword them. Restore them.
-    released.notices = notices
-    released._found = replace(released._found, notices=notices)
-    return released
+    recorded = result._recorded
+    notices = result.notices
+    if recorded.run.private:
+        notices = tuple(remove_exact_count(notice) for notice in notices)
+        recorded = select_released(recorded, model_fields, notices)
+    return {"summary": dict(recorded.summary), "rounds": list(recorded.rounds), **store_notices(notices)}
+
+
+def restore_result(stored: Mapping[str, Any]) -> Result:
+    """Return the result that `dump_result` has stored."""
+    result = Result(Recorded(stored["summary"], stored["rounds"], scores={}))
+    # The result has rebuilt its notices from the summary, which can reorder and reword them. Restore them.
+    result.notices = read_notices(stored)
+    result._found = replace(result._found, notices=result.notices)
+    return result
 
 
 def _describe_privacy(recorded: Recorded) -> str:

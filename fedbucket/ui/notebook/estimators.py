@@ -20,12 +20,13 @@ from fedbucket.learners.prediction.frames import frame_blocks
 from fedbucket.learners.prediction.table_model import TableModel, list_site_warnings
 from fedbucket.protocol.errors import SettingsError, TaskError, UnusableInput
 from fedbucket.protocol.notices import Notice
-from fedbucket.reports.runs.result import Result, remove_exact_figures
+from fedbucket.reports.runs.result import Result
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
 from fedbucket.ui.notebook.arguments import require_supported_argument, reword_flags
 from fedbucket.ui.notebook.creation import AllColumns, new
+from fedbucket.ui.notebook.estimator_state import dump_attributes, restore_attributes
 from fedbucket.ui.notebook.study import warn_caller, warn_of
 from fedbucket.wording import count, join_first_few, make_id
 
@@ -67,11 +68,10 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         return tags
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave a private fit's noise-free results out of pickles and copies, because users share a pickled model."""
-        state = dict(super().__getstate__())
-        if state.get("result_") is not None:
-            state["result_"] = remove_exact_figures(state["result_"], model_fields=self.model_.results.keys())
-        return state
+        return dump_attributes(super().__getstate__())
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(restore_attributes(state))
 
     @property
     def feature_importances_(self) -> NDArray[np.float64]:
@@ -282,6 +282,8 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         FederatedClassifier(epsilon=4).fit(X, y, sites=frame.hospital).predict_proba(X)
     """
 
+    __module__ = "fedbucket"  # the name in a pickle
+
     _class_places: list[int]  # the index in `classes_` of each of the model's classes, which may omit rare ones
     __metadata_request__predict_proba = {"sites": True}  # noqa: RUF012
 
@@ -371,6 +373,8 @@ class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[m
     Example:
         FederatedRegressor(epsilon=4).fit(X, y, sites=frame.hospital).predict(X)
     """
+
+    __module__ = "fedbucket"  # the name in a pickle
 
     def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
         """Run the study. `sites` and `persons` give each row's site and person; with `persons`, ε protects a person."""

@@ -21,6 +21,8 @@ class SiteScorer:
         cross_val_score(model, X, y, params={"sites": frame.hospital}, scoring=fedbucket.SiteScorer("roc_auc"))
     """
 
+    __module__ = "fedbucket"  # the name in a pickle
+
     def __init__(self, scoring: str | Callable[..., float]) -> None:
         self._scoring = scoring
         self._scorer = get_scorer(scoring)

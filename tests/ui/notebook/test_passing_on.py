@@ -5,6 +5,7 @@ An *exact figure* is a number that was computed from the rows without differenti
 
 import pickle
 import pickletools
+import re
 
 import numpy as np
 import pandas as pd
@@ -62,6 +63,45 @@ def test_private_pickle_holds_no_exact_figure(rows):
 def test_a_pickle_without_privacy_keeps_its_whole_result(rows):
     fitted = fedbucket.FederatedClassifier(privacy=False).fit(rows[[AGE]], rows.ill, sites=rows.site)
     assert "comparison" in reload(fitted).result_.tables
+
+
+def list_own_names(value):
+    """Return the texts in a pickle that could name one of fedbucket's modules or classes."""
+    texts = [argument for _, argument, _ in pickletools.genops(pickle.dumps(value)) if isinstance(argument, str)]
+    return [text for text in texts if re.fullmatch(r"fedbucket(\.\w+)*|Federated\w+|SiteScorer", text)]
+
+
+def test_a_pickle_names_only_the_public_class(rows):
+    fitted = fedbucket.FederatedClassifier().fit(rows[[AGE]], rows.ill, sites=rows.site)
+    personalized = fitted.personalize(rows[[AGE]], rows.ill, site="north")
+    for estimator in (fitted, personalized, fedbucket.FederatedClassifier()):
+        assert list_own_names(estimator) == ["fedbucket", "FederatedClassifier"]
+    assert list_own_names(fedbucket.SiteScorer("roc_auc")) == ["fedbucket", "SiteScorer"]
+    expected = personalized.predict_proba(rows[[AGE]], sites="north")
+    np.testing.assert_array_equal(reload(personalized).predict_proba(rows[[AGE]], sites="north"), expected)
+
+
+def test_a_pickle_keeps_a_survival_models_horizon_and_site(rows):
+    rows["days"] = 1 + np.arange(ROWS) % 100
+    model = fedbucket.new(rows, site="site", time="days", event="ill=1").run(baselines=False, quiet=True).model()
+    estimator = fedbucket.FederatedRegressor.from_model(model.at_horizon(50).at_site("south"))
+    assert list_own_names(estimator) == ["fedbucket", "FederatedRegressor"]
+    np.testing.assert_array_equal(reload(estimator).predict(rows), estimator.predict(rows))
+    assert reload(estimator).model_.notices == estimator.model_.notices
+
+
+def test_a_pickle_keeps_a_network(rows, tmp_path):
+    study = fedbucket.new(rows, site="site", target="ill", model="mlp", privacy=False)
+    study.run(out=tmp_path / "run", changes={"rounds": 2}, baselines=False, quiet=True)
+    estimator = fedbucket.FederatedClassifier.from_model(fedbucket.load(tmp_path / "run/model.safetensors"))
+    assert list_own_names(estimator) == ["fedbucket", "FederatedClassifier"]
+    np.testing.assert_array_equal(reload(estimator).predict_proba(rows), estimator.predict_proba(rows))
+
+
+def test_a_pickle_of_a_newer_format_is_refused():
+    estimator = fedbucket.FederatedClassifier()
+    with pytest.raises(fedbucket.FedbucketError, match="newer fedbucket"):
+        estimator.__setstate__(estimator.__getstate__() | {"fedbucket_format": 2})
 
 
 def test_a_draft_from_paths_has_only_the_settings(rows, tmp_path):
