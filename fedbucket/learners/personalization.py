@@ -1,20 +1,18 @@
 """Helpers for personalisation, in which a site adapts the global model to its own rows.
 
 The kinds of model share the result, `Personalized`, and its file format, but each has its own method. Networks and
-stacking use `split_folds`. The additive model, stacking and local boosting use `measure_loss`. No learner calls
-`choose_candidate`, which remains for programs that import it.
+stacking use `split_folds`. The additive model, stacking and local boosting use `measure_loss`.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from math import isfinite
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol.documents import sha256
-from fedbucket.protocol.errors import TaskError, TooFewRows
+from fedbucket.protocol.errors import TooFewRows
 from fedbucket.protocol.model_file import PERSONALIZED, PRIVACY, TABLE
 from fedbucket.protocol.public import BASE
 from fedbucket.protocol.readings import read_model_reading, record_model_reading
@@ -33,8 +31,6 @@ Indices = NDArray[np.int64]
 
 _MIN_GROUPS = 10
 _INVERSE_GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the folds
-_PATIENCE = 2  # the search stops after this many consecutive candidates without progress
-_MIN_IMPROVEMENT = 0.01  # the relative fall in the validation loss that counts as progress
 
 
 @dataclass(frozen=True)
@@ -78,39 +74,6 @@ def split_folds(groups: Indices, count: int) -> list[tuple[Indices, Indices]]:
         validation_rows = np.flatnonzero(fold_of_row == fold)
         folds.append((fitting_rows, validation_rows))
     return folds
-
-
-def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
-    """Return the index of the lowest validation loss; None if none is lower than the global model's.
-
-    Args:
-        losses: the validation losses of candidates that move further and further from the global model. The search
-            stops once two consecutive candidates fail to improve on the best earlier candidate by 1 %. If `losses` is
-            a generator, the remaining candidates are then never trained.
-
-    Raises:
-        TaskError: the global model's loss is not finite.
-    """
-    if not isfinite(global_loss):
-        raise TaskError(
-            f"expected a finite loss of the global model on the training rows, got {global_loss}: "
-            "check whether the rows contain NaN, and whether training diverged"
-        )
-    best_index = None
-    best_loss = float("inf")
-    stalled_candidates = 0
-    for index, loss in enumerate(losses):
-        required_fall = _MIN_IMPROVEMENT * abs(loss)
-        if loss + required_fall < best_loss:
-            stalled_candidates = 0
-        else:
-            stalled_candidates += 1
-        if loss < best_loss:
-            best_index = index
-            best_loss = loss
-        if stalled_candidates == _PATIENCE:
-            break
-    return best_index if best_loss < global_loss else None
 
 
 def dump_personalized(model: Personalized, global_model: bytes, client: str, table: Table | None) -> bytes:

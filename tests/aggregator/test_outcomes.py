@@ -5,13 +5,13 @@ from threading import Barrier
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.diagnostics.inspection import verify
 from fedbucket.aggregator.read_cache import ReadCache
-from fedbucket.aggregator.unmasking import decide_outcome, send_requests
+from fedbucket.aggregator.unmasking import send_requests
 from fedbucket.client import rounds as client_rounds
 from fedbucket.protocol import keys
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.federations.masked import FIVE_CLIENTS
-from tests.support.federations.unmasking import start_unmasking
+from tests.support.federations.unmasking import decide_outcome, start_unmasking
 
 
 def test_shares_are_requested_concurrently() -> None:
@@ -39,7 +39,7 @@ def test_void_outcome_verifies_despite_a_late_answer() -> None:
     federation.clock.advance(federation.settings.secure_aggregation.unmask_deadline + 1)
     cohort = federation.cohort(0)
     assert cohort is not None
-    void_outcome = decide_outcome(federation.parent_bucket, federation.settings, cohort, "event", ReadCache())
+    void_outcome = decide_outcome(federation, cohort)
     assert void_outcome is not None
     assert void_outcome.void_because == "answers"
     # Simulate a race: the fourth answer arrives after the parent has decided on the outcome, but before it is stored.

@@ -11,7 +11,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import InvalidDocument, InvalidEvent, InvalidTensorFile, SettingsError
 from fedbucket.protocol.settings import FederationSettings, client_from_environment
 from fedbucket.protocol.stores.protocol import is_key
-from fedbucket.protocol.triggers.events import from_event_grid, from_gcs, from_s3
+from fedbucket.protocol.triggers.events import from_event_grid, from_gcs
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, update_file
 from tests.support.settings import PRIVATE, federation_settings
@@ -69,7 +69,7 @@ def event(data: bytes) -> None:
         payload = json.loads(data)
     except (ValueError, RecursionError):
         return  # the parsers are only ever given decoded JSON
-    for parse in (from_event_grid, from_s3, _from_gcs):
+    for parse in (from_event_grid, _from_gcs):
         try:
             events = parse(payload)
         except InvalidEvent:

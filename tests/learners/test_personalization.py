@@ -1,7 +1,5 @@
 """Personalisation of the global model at a site: validation folds, the choice of how far to adapt, and fine-tuning."""
 
-from math import nan
-
 import numpy as np
 import pytest
 import torch
@@ -12,8 +10,8 @@ from fedbucket.learners.neural.metrics.evaluation import evaluate
 from fedbucket.learners.neural.personalization.adaptation import personalize_module
 from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.neural.weights import arrays_of
-from fedbucket.learners.personalization import UNCHANGED, choose_candidate, split_folds
-from fedbucket.protocol.errors import TaskError, TooFewRows
+from fedbucket.learners.personalization import UNCHANGED, split_folds
+from fedbucket.protocol.errors import TooFewRows
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.weights import layout
 from fedbucket.tables.rows.training_rows import read_training_rows
@@ -46,20 +44,6 @@ def test_each_person_is_validated_once_with_all_rows(tmp_path):
 def test_many_rows_of_few_persons_are_refused():
     with pytest.raises(TooFewRows, match="got 9"):
         split_folds(np.arange(900) % 9, count=3)
-
-
-@pytest.mark.parametrize(
-    ("losses", "chosen"),
-    [([0.9, 0.5, 0.6, 0.7, 0.1], 1), ([1.5, 1.2, 1.0], None), ([nan, 0.5], 1), ([2.0, 1.5, 0.8], 2)],
-)
-def test_lowest_loss_wins_if_it_beats_the_global_model(losses, chosen):
-    """The global model's loss is 1. The search stops after two candidates without progress, so it misses the 0.1."""
-    assert choose_candidate(1.0, losses) == chosen
-
-
-def test_a_global_model_without_a_finite_loss_is_refused():
-    with pytest.raises(TaskError, match="finite"):
-        choose_candidate(nan, [0.5])
 
 
 def personalize(model, rows, weight, **options):

@@ -11,13 +11,11 @@ import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.diagnostics.inspection import Verdict, verify
-from fedbucket.aggregator.read_cache import ReadCache
-from fedbucket.aggregator.unmasking import decide_outcome
 from fedbucket.client import rounds as client_rounds
 from fedbucket.protocol import keys
 from fedbucket.protocol.records import Outcome, Shares
 from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation
-from tests.support.federations.unmasking import garble_shares, outcome, replace_object, start_unmasking
+from tests.support.federations.unmasking import decide_outcome, garble_shares, outcome, replace_object, start_unmasking
 
 VOID: dict[str, Any] = {"void_because": "answers", "secrets": {}}  # claims that too few clients answered
 
@@ -115,7 +113,7 @@ def test_answer_replaced_after_the_outcome_is_reported() -> None:
     federation = answered()
     cohort = federation.cohort(0)
     assert cohort is not None
-    assert decide_outcome(federation.parent_bucket, federation.settings, cohort, "event", ReadCache()) is not None
+    assert decide_outcome(federation, cohort) is not None
     replace_object(federation, keys.UnmaskAnswer("orchard", "alder", 0), b"{}")
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert len(federation.models) == 2

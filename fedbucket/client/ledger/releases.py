@@ -38,19 +38,15 @@ class Witness(NamedTuple):
     entry: str
 
 
-def check_releases(state: Store, entries: Entries | None = None) -> None:
-    """Raise LedgerError if a release names an entry that is in no ledger, which means that a ledger was truncated.
+def snapshot_checked_ledgers(state: Store, entries: Entries) -> LedgerSnapshot:
+    """Return a fresh snapshot of all ledgers; raises LedgerError if a release names an entry that is in none.
 
-    Checking the newest release of each federation is enough, because truncation loses the newest entries first.
+    That means that a ledger was truncated. Checking the newest release of each federation is enough, because
+    truncation loses the newest entries first.
 
     Args:
-        entries: the read cache of `state`, if there is one.
+        entries: the read cache of `state`.
     """
-    snapshot_checked_ledgers(state, entries or Entries(state))
-
-
-def snapshot_checked_ledgers(state: Store, entries: Entries) -> LedgerSnapshot:
-    """Run the check that `check_releases` describes, and return a fresh snapshot of all ledgers."""
     witnesses = list_release_witnesses(state, entries)
     snapshot = LedgerSnapshot(entries)
     # A charge is written before its release, so ledgers that are listed after the releases must have all their charges.
@@ -119,20 +115,11 @@ def list_newest_releases(state: Store) -> list[WeightFile]:
     return files
 
 
-def check_uploads(entries: Entries, parent: Store, federation: str, client: str) -> None:
-    """Raise LedgerError if the client's newest upload names an entry that is in no ledger.
-
-    This detects a rollback of the whole private state, after which the ledger and the releases agree but are both out
-    of date. Uploads that other tools made for the client name no entry, and are skipped.
-    """
-    witnesses = list_upload_witnesses(parent, federation, client)
-    snapshot = LedgerSnapshot(entries)
-    snapshot.refresh()
-    require_entries(snapshot, witnesses)
-
-
 def list_upload_witnesses(parent: Store, federation: str, client: str, last_closed: int | None = None) -> list[Witness]:
     """Return a witness for the client's newest upload that names a charge, or an empty list if there is none.
+
+    It shows a rollback of the whole private state, after which the ledger and the releases agree but are both out of
+    date. Uploads that other tools made for the client name no entry, and are skipped.
 
     Args:
         last_closed: the newest round that can have an upload. Nearby rounds are searched first: 20 to 29 for round 23.

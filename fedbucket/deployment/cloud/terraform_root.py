@@ -165,11 +165,6 @@ class Root:
         """Return the Terraform cards of all other parties, by name."""
         return {path.stem: _read_json(path) or {} for path in list_matching(self.folder, "cards/*.json")}
 
-    def supports_machines(self) -> bool:
-        """Return whether the root's modules can grant access to a site's own machine. Those before 0.6.0 cannot."""
-        sources = self.folder.glob("modules/parent-*/variables.tf")
-        return any("client.machine" in path.read_text(encoding="utf-8") for path in sources)
-
     def write_card(self, name: str, card: Mapping[str, Any]) -> None:
         """Add or replace another party's Terraform card. The next apply grants its permissions."""
         _write_json(self._card_path(name), card)

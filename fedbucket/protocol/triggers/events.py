@@ -12,15 +12,12 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
-from urllib.parse import unquote_plus
 
 from fedbucket.protocol.errors import InvalidEvent
 
 _GCS_CREATED = "OBJECT_FINALIZE"
 _EVENTARC_CREATED = "google.cloud.storage.object.v1.finalized"
 _AZURE_CREATED = "Microsoft.Storage.BlobCreated"
-_S3_CREATED = "ObjectCreated:"
-_S3_TEST = "s3:TestEvent"  # sent once, when a notification is configured
 _MAX_QUOTED = 80  # an error message quotes a value in full up to this many characters
 _SHORTENED_LENGTH = 77  # a longer value is cut to this many characters, followed by "…"
 
@@ -98,17 +95,6 @@ def from_event_grid(events: Any) -> list[ObjectCreated]:
     return list(_from_event_grid(events))
 
 
-def from_s3(event: Any) -> list[ObjectCreated]:
-    """Return the created objects of an S3 notification, with their ETags. Other event types are skipped.
-
-    S3 events have no id, so one is built from the bucket, key and ETag, which a redelivery repeats.
-
-    Raises:
-        InvalidEvent: there are no records, or a creation event lacks its bucket, key or eTag.
-    """
-    return list(_from_s3(event))
-
-
 def _from_pubsub(push: Mapping[str, Any]) -> list[ObjectCreated]:
     """Parse a Pub/Sub push message. Its attributes identify the object, so its `data` field is ignored."""
     attributes = _require_mapping(push["message"], "a Pub/Sub message").get("attributes")
@@ -143,21 +129,6 @@ def _from_event_grid(events: Any) -> Iterator[ObjectCreated]:
         )
 
 
-def _from_s3(event: Any) -> Iterator[ObjectCreated]:
-    if isinstance(event, Mapping) and event.get("Event") == _S3_TEST:
-        return
-    records = event.get("Records") if isinstance(event, Mapping) else None
-    for record in _require_list(records, "Records of an S3 event"):
-        event_name = _read_text(record, "eventName", "an S3 record").removeprefix("s3:")
-        if not event_name.startswith(_S3_CREATED):
-            continue
-        s3 = _require_mapping(record.get("s3"), "s3 of an S3 record")
-        bucket = _read_text(s3.get("bucket"), "name", "an S3 bucket")
-        key = _unquote_key(_read_text(s3.get("object"), "key", "an S3 object"))
-        version = _read_etag(s3.get("object"), "an S3 object")
-        yield ObjectCreated(bucket, key, id=f"{bucket}/{key}@{version}", version=version)
-
-
 def _require_mapping(value: Any, what: str) -> Mapping[str, Any]:
     if not isinstance(value, Mapping):
         raise InvalidEvent(f"{what}: expected an object, got {_quote(value)}")
@@ -190,13 +161,6 @@ def _read_etag(container: Any, what: str) -> str:
     if not etag:
         raise InvalidEvent(f"{what}: the eTag is empty")
     return etag
-
-
-def _unquote_key(key: str) -> str:
-    try:
-        return unquote_plus(key, errors="strict")
-    except UnicodeDecodeError as error:
-        raise InvalidEvent(f"an S3 object: the key {_quote(key)} is not UTF-8") from error
 
 
 def _quote(value: Any) -> str:

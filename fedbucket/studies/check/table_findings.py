@@ -194,10 +194,6 @@ class TableFindings:
             "epsilon_of_most_rows": self.epsilon_of_most_rows,
         }
 
-    def __getitem__(self, name: str) -> Any:
-        """Return a field of `to_json`, for programs that take the findings as a dict."""
-        return self.to_json()[name]
-
 
 def count_units(checked: Checked, settings: FederationSettings) -> tuple[int, int]:
     """Return the numbers of training and held-out rows. If ε protects persons, return the training persons and 0."""

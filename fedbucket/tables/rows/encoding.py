@@ -288,14 +288,6 @@ def read_contents(cells: Sequence[str]) -> NDArray[np.object_]:
     return np.array([cell.strip()[:MAX_CONTENT] for cell in cells], object)
 
 
-def encode_block(table: Table, block: Block) -> Rows:
-    """Return the encoded rows of one block."""
-    selected = select_rows(table, block)
-    parsed = {name: parse_column(column, block[name])[selected] for name, column in table.columns.items()}
-    inputs, targets = _encode(table, parsed)
-    return Rows(inputs, targets, select_held_out(table, block)[selected])
-
-
 def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[np.float32], NDArray[Any]]:
     """Return the inputs and targets of parsed rows that have a target. The inputs are allocated once."""
     target = table.columns[table.target]

@@ -6,7 +6,7 @@ import click
 
 from fedbucket.deployment.self_hosted.deletion import DeletionPlan
 from fedbucket.deployment.self_hosted.erasure import describe_soft_deletion
-from fedbucket.protocol import keys, shell
+from fedbucket.protocol import keys
 from fedbucket.protocol.stores import Store
 from fedbucket.ui.cli.brief import echo_lines, format_list
 from fedbucket.wording import count, size
@@ -41,30 +41,3 @@ def echo_remains(plan: DeletionPlan, store: Store, others: Sequence[str]) -> Non
     soft_deletion = describe_soft_deletion(store, str(keys.Deleted(plan.federation)))
     remains = [*others, soft_deletion] if soft_deletion else others
     echo_lines(format_remains(plan, store.url, remains))
-
-
-def list_erasing_commands(url: str) -> list[str]:
-    """Return the commands that list a bucket's old versions under PREFIX, and the one that erases a version of KEY."""
-    scheme, _, location = f"{url.rstrip('/')}/".partition("://")
-    if scheme == "gs":
-        pattern = shell.quote(f"gs://{location}PREFIX**")
-        version = shell.quote(f"gs://{location}KEY#GENERATION")
-        return [
-            f"gcloud storage ls {pattern} --all-versions",
-            f"gcloud storage ls {pattern} --soft-deleted",
-            f"gcloud storage rm {version}",
-        ]
-    if scheme == "az":
-        account, container, folder = location.split("/", 2)
-        blob = f"https://{account}.blob.core.windows.net/{container}/{folder}KEY?versionid=VERSION"
-        return [
-            f"az storage blob list --auth-mode login --account-name {account} --container-name {container} "
-            f"--prefix {folder}PREFIX --include dv",
-            f"az rest --method delete --url {shell.quote(blob)} --resource https://storage.azure.com/ "
-            "--headers x-ms-version=2023-11-03",
-        ]
-    bucket, folder = location.split("/", 1)
-    return [
-        f"aws s3api list-object-versions --bucket {bucket} --prefix {folder}PREFIX",
-        f"aws s3api delete-object --bucket {bucket} --key {folder}KEY --version-id VERSION",
-    ]

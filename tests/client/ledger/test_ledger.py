@@ -20,8 +20,11 @@ from threading import Barrier
 import pytest
 
 from fedbucket.client.ledger.chain import Genesis
+from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending, events_of
-from fedbucket.client.ledger.releases import check_releases
+from fedbucket.client.ledger.releases import (
+    snapshot_checked_ledgers,
+)
 from fedbucket.client.ledger.round_account import RoundAccount
 from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, SampledSteps
 from fedbucket.client.privacy.mechanisms import mechanism_of
@@ -506,9 +509,9 @@ def test_release_with_a_lost_entry_requires_a_restore(released: Mapping[str, byt
     with pytest.raises(
         LedgerError, match=rf"orchard/releases/000002.safetensors .*{lost}.* missing from the privacy ledger; restore"
     ):
-        check_releases(state)
+        snapshot_checked_ledgers(state, Entries(state))
     state.create(entry_key(LAST), released[entry_key(LAST)])
-    check_releases(state)
+    snapshot_checked_ledgers(state, Entries(state))
 
 
 def test_lost_charge_without_a_release_is_repeated(released: Mapping[str, bytes]):
@@ -523,11 +526,11 @@ def test_newest_release_of_every_federation_is_checked(released: Mapping[str, by
     state = bucket_of(released)
     state.create(str(keys.Release("apiary", 0)), layout.dump({}, {"federation": "apiary"}))  # without privacy
     state.create(str(keys.Release("meadow", 5, withdrawn=True)), b"{}")
-    check_releases(state)
+    snapshot_checked_ledgers(state, Entries(state))
     # Round 5 is only a withdrawal, so this is meadow's newest release. It names a charge that does not exist.
     state.create(str(keys.Release("meadow", 4)), layout.dump({}, {ENTRY: "f" * 64}))
     with pytest.raises(LedgerError, match="meadow/releases/000004"):
-        check_releases(state)
+        snapshot_checked_ledgers(state, Entries(state))
 
 
 # Concurrent charges.
@@ -557,10 +560,12 @@ def with_concurrent_release(state: Store, before_call: int) -> Store:
 
 def test_concurrent_release_is_not_mistaken_for_a_loss(released: Mapping[str, bytes]):
     calls: list[str] = []
-    check_releases(with_hook(bucket_of(released), calls.append))
+    hooked = with_hook(bucket_of(released), calls.append)
+    snapshot_checked_ledgers(hooked, Entries(hooked))
     for index in range(len(calls)):
         state = bucket_of(released)
-        check_releases(with_concurrent_release(state, before_call=index))
+        hooked = with_concurrent_release(state, before_call=index)
+        snapshot_checked_ledgers(hooked, Entries(hooked))
         assert str(keys.Release("orchard", 3)) in contents(state), "the concurrent release did not happen"
 
 

@@ -8,12 +8,12 @@ from fedbucket.client.ledger.charges import Spending
 from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.ledger import ENTRY, Ledger
 from fedbucket.client.ledger.releases import (
-    check_releases,
-    check_uploads,
     list_newest_releases,
     list_upload_witnesses,
     record_release,
+    require_entries,
     require_first_release,
+    snapshot_checked_ledgers,
 )
 from fedbucket.client.privacy.accounting import GaussianRelease
 from fedbucket.protocol import keys
@@ -56,10 +56,10 @@ def test_replaced_newest_release_is_read_again(state, ledger):
     newest = str(keys.Release("orchard", 1))
     state.create(str(RELEASE), naming(entry))
     state.create(newest, naming(entry))
-    check_releases(state, entries)
+    snapshot_checked_ledgers(state, entries)
     state.replace(newest, naming(LOST))
     with pytest.raises(LedgerError, match=f"{LOST}, which is missing"):
-        check_releases(state, entries)
+        snapshot_checked_ledgers(state, entries)
 
 
 def test_upload_shows_that_the_whole_state_was_rolled_back(state, ledger):
@@ -67,12 +67,12 @@ def test_upload_shows_that_the_whole_state_was_rolled_back(state, ledger):
     entries = Entries(state)
     entries.note_seen(entries.read_all())  # a listing from before the charge
     upload(parent, 0, naming(ledger.charge(BUDGET, spend())))
-    check_uploads(entries, parent, "orchard", "alder")
+    require_entries(snapshot_checked_ledgers(state, entries), list_upload_witnesses(parent, "orchard", "alder"))
 
     upload(parent, 1, naming(LOST))
     upload(parent, 2, layout.dump({}, {}))  # another tool's upload
     with pytest.raises(LedgerError, match=f"{LOST}, which is missing"):
-        check_uploads(entries, parent, "orchard", "alder")
+        require_entries(snapshot_checked_ledgers(state, entries), list_upload_witnesses(parent, "orchard", "alder"))
 
 
 @pytest.mark.parametrize("last_closed", [None, 3, 23])
@@ -140,15 +140,15 @@ def test_lost_release_is_not_recomputed_if_it_may_have_been_uploaded(state, ledg
 def test_only_a_restored_charge_replaces_a_lost_one(state, ledger):
     ledger.restore(spend(0))
     state.create(str(RELEASE), naming(LOST))
-    check_releases(state)
+    snapshot_checked_ledgers(state, Entries(state))
     ledger.charge(BUDGET, spend(1))
     state.create(str(keys.Release("orchard", 1)), naming(LOST))
     with pytest.raises(LedgerError, match="missing from the privacy ledger"):
-        check_releases(state)
+        snapshot_checked_ledgers(state, Entries(state))
 
 
 def test_each_study_of_a_consortium_has_its_own_newest_release(state, ledger):
     state.create(str(keys.Release("cardio.first", 0)), naming(LOST))
     state.create(str(keys.Release("cardio.second", 0)), naming(ledger.charge(BUDGET, spend())))
     with pytest.raises(LedgerError, match="missing from the privacy ledger"):
-        check_releases(state)
+        snapshot_checked_ledgers(state, Entries(state))

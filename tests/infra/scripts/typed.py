@@ -8,7 +8,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 from fedbucket.deployment.cloud import account_setup
-from fedbucket.ui.cli.deletion_text import list_erasing_commands
 
 ROOT = Path(__file__).parents[3]
 TOOLS = ("gcloud", "az", "terraform")
@@ -67,9 +66,7 @@ def commands() -> Iterator[Command]:
 
 
 def _list_own_commands() -> list[str]:
-    lines = [*list_erasing_commands("gs://bucket"), *list_erasing_commands("az://account/container")]
-    lines = [line.replace("#GENERATION", "") for line in lines]  # gcloud's linter fails on "#", even within quotes
-    lines += account_setup.list_service_commands("x")
+    lines = account_setup.list_service_commands("x")
     with patch.object(account_setup, "run_tool", return_value="x") as run_tool:
         lines += account_setup.GoogleBucket("x", "x", "x", "terraform").list_commands()
         container = account_setup.AzureBucket("x", "x", "x", "terraform")

@@ -8,7 +8,6 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote_plus
 
 import pytest
 from hypothesis import given
@@ -16,7 +15,7 @@ from hypothesis import strategies as st
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import InvalidEvent
-from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, from_gcs, from_s3
+from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, from_gcs
 
 FOLDER = Path(__file__).with_name("payloads")
 PAYLOADS: dict[str, Any] = {path.stem: json.loads(path.read_bytes()) for path in FOLDER.glob("*.json")}
@@ -48,7 +47,6 @@ PARSE: dict[str, Parse] = {
     "event_grid_cloud_events": from_event_grid,
     "queue_message": parse_queue_message,
     "queue_message_cloud_events": parse_queue_message,
-    "s3": from_s3,
 }
 
 
@@ -79,12 +77,6 @@ EXPECTED = {
     "event_grid_cloud_events": FROM_AZURE,
     "queue_message": FROM_AZURE,
     "queue_message_cloud_events": FROM_AZURE,
-    "s3": ObjectCreated(
-        "readmission-parent",
-        UPDATE,
-        f"readmission-parent/{UPDATE}@d41d8cd98f00b204e9800998ecf8427e",
-        "d41d8cd98f00b204e9800998ecf8427e",
-    ),
 }
 
 
@@ -128,10 +120,6 @@ REQUIRED_FIELDS = [
     ("event_grid_cloud_events", "0.source"),
     ("event_grid_cloud_events", "0.subject"),
     ("event_grid_cloud_events", "0.data.eTag"),
-    ("s3", "Records.0.eventName"),
-    ("s3", "Records.0.s3.bucket.name"),
-    ("s3", "Records.0.s3.object.key"),
-    ("s3", "Records.0.s3.object.eTag"),
 ]
 
 
@@ -154,11 +142,6 @@ OBJECT_AND_ARRAY_PATHS = [
     ("event_grid", "0"),
     ("event_grid", "0.data"),
     ("event_grid_cloud_events", "0.data"),
-    ("s3", "Records"),
-    ("s3", "Records.0"),
-    ("s3", "Records.0.s3"),
-    ("s3", "Records.0.s3.bucket"),
-    ("s3", "Records.0.s3.object"),
 ]
 
 
@@ -171,7 +154,7 @@ def test_wrong_structure_is_malformed(payload_name: str, path: str, value: Any) 
 
 @pytest.mark.parametrize("payload", [None, "text", b"bytes", 7, True, {}, [None], ["text"], [[]]])
 def test_wrong_top_level_value_is_malformed(payload: Any) -> None:
-    for parse in (from_event_grid, from_s3, lambda body: from_gcs(PAYLOADS["gcs"]["headers"], body)):
+    for parse in (from_event_grid, lambda body: from_gcs(PAYLOADS["gcs"]["headers"], body)):
         with pytest.raises(InvalidEvent, match="expected"):
             parse(payload)
 
@@ -188,9 +171,6 @@ OTHER_TYPES = [
     ("event_grid", "0.eventType", "Microsoft.Storage.BlobTierChanged"),
     ("event_grid", "0.eventType", "Microsoft.EventGrid.SubscriptionValidationEvent"),
     ("event_grid_cloud_events", "0.type", "Microsoft.Storage.BlobDeleted"),
-    ("s3", "Records.0.eventName", "ObjectRemoved:Delete"),
-    ("s3", "Records.0.eventName", "ObjectRestore:Completed"),
-    ("s3", "Records.0.eventName", "ObjectTagging:Put"),
 ]
 
 
@@ -202,18 +182,6 @@ def test_other_event_types_are_ignored(payload_name: str, path: str, kind: str) 
 def test_other_event_types_are_not_validated() -> None:
     assert from_gcs({"ce-type": "google.cloud.audit.log.v1.written"}, None) == []
     assert from_event_grid([{"eventType": "Microsoft.Resources.ResourceWriteSuccess"}]) == []
-    assert from_s3({"Records": [{"eventName": "Replication:OperationFailedReplication"}]}) == []
-
-
-@pytest.mark.parametrize("kind", ["ObjectCreated:Put", "ObjectCreated:Copy", "ObjectCreated:CompleteMultipartUpload"])
-def test_all_s3_creation_events_are_recognized(kind: str) -> None:
-    for name in (kind, f"s3:{kind}"):
-        assert from_s3(changed("s3", "Records.0.eventName", name)) == [EXPECTED["s3"]]
-
-
-def test_the_test_message_of_s3_creates_nothing() -> None:
-    message = {"Service": "Amazon S3", "Event": "s3:TestEvent", "Bucket": "readmission-parent", "RequestId": "1"}
-    assert from_s3(message) == []
 
 
 PLAIN_JSON = [name for name in PARSE if not name.startswith("queue_message")]  # queue messages are base64-encoded
@@ -227,7 +195,6 @@ def test_foreign_key_is_reported_unchanged(payload_name: str, key: str) -> None:
         "gcs_notification": ("body.message.attributes.objectId", key),
         "event_grid": ("0.subject", f"/blobServices/default/containers/parent/blobs/{key}"),
         "event_grid_cloud_events": ("0.subject", f"/blobServices/default/containers/parent/blobs/{key}"),
-        "s3": ("Records.0.s3.object.key", quote_plus(key)),
     }[payload_name]
     (event,) = PARSE[payload_name](changed(payload_name, path, value))
     assert event.key == key
@@ -246,7 +213,6 @@ def test_optional_fields_are_ignored(payload_name: str) -> None:
         "gcs": ["headers.Ce-Time", "headers.Ce-Subject", "headers.Ce-Source", "body.size", "body.metageneration"],
         "event_grid": ["0.eventTime", "0.dataVersion", "0.data.api", "0.data.url", "0.data.sequencer"],
         "event_grid_cloud_events": ["0.time", "0.data.url", "0.data.blobType", "0.data.contentLength"],
-        "s3": ["Records.0.eventVersion", "Records.0.responseElements", "Records.0.s3.object.sequencer"],
     }
     for path in optional_paths[payload_name]:
         assert PARSE[payload_name](changed(payload_name, path, MISSING)) == [EXPECTED[payload_name]]
@@ -343,21 +309,6 @@ def test_a_topic_that_is_no_storage_account_is_malformed(topic: str) -> None:
 def test_a_blob_may_lie_below_a_folder_called_blobs() -> None:
     subject = "/blobServices/default/containers/parent/blobs/a/blobs/b"
     assert from_event_grid(changed("event_grid", "0.subject", subject))[0].key == "a/blobs/b"
-
-
-# S3
-
-
-def test_a_notification_of_s3_may_hold_several_records() -> None:
-    removed = changed("s3", "Records.0.eventName", "ObjectRemoved:Delete")["Records"]
-    records = PAYLOADS["s3"]["Records"] + removed + PAYLOADS["s3"]["Records"]
-    assert from_s3({"Records": records}) == [EXPECTED["s3"]] * 2
-    assert from_s3({"Records": []}) == []
-
-
-def test_a_key_that_is_not_utf8_is_malformed() -> None:
-    with pytest.raises(InvalidEvent, match="UTF-8"):
-        from_s3(changed("s3", "Records.0.s3.object.key", "a%FF"))
 
 
 # Random changes

@@ -1,5 +1,8 @@
 """Inspect and tamper with a round that waits to be unmasked."""
 
+from fedbucket.aggregator.frozen import Frozen
+from fedbucket.aggregator.read_cache import ReadCache
+from fedbucket.aggregator.unmasking import freeze_outcome
 from fedbucket.protocol import keys
 from fedbucket.protocol.records import Outcome, UnmaskRequest
 from tests.support.federations.masked import MaskedFederation, masked_settings
@@ -40,3 +43,11 @@ def garble_shares(federation: MaskedFederation, dealer: str, recipients: tuple[s
                 members[index] = member.model_copy(update={"row": b"\0" * len(member.row)})
         changed = original.model_copy(update={"members": tuple(members)})
         replace_object(federation, keys.UnmaskRequest("orchard", recipient, 0), changed.to_bytes())
+
+
+def decide_outcome(federation, cohort):
+    """Return the outcome that the parent's next event finds or writes; None while answers may still come."""
+    store = federation.parent_bucket
+    frozen = Frozen(cohort, store.stat(str(keys.Cohort(federation.settings.name, cohort.round))))
+    outcome = freeze_outcome(store, federation.settings, frozen, "event", ReadCache())
+    return outcome.record if outcome else None

@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -12,7 +13,7 @@ from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.task import load_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Table, read_federation, validate
-from fedbucket.tables.rows.encoding import encode_block, encoded_width, parse_level_indices, read_rows, select_held_out
+from fedbucket.tables.rows.encoding import Rows, encoded_width, parse_level_indices, read_rows, select_held_out
 from tests.support.neural.modules import module_file
 
 COLUMNS: dict[str, Any] = {
@@ -34,8 +35,16 @@ def block(*rows: str) -> dict[str, tuple[str, ...]]:
     return dict(zip(["a", "b", "c", "d", "bad"], columns, strict=True))
 
 
+def encode(schema: Table, cells: dict[str, tuple[str, ...]]) -> Rows:
+    with TemporaryDirectory() as folder:
+        file = Path(folder, "rows.csv")
+        lines = [cells.keys(), *zip(*cells.values(), strict=True)]
+        file.write_text("".join(",".join(line) + "\n" for line in lines))
+        return read_rows(file, schema)
+
+
 def test_each_kind_of_column_becomes_its_inputs() -> None:
-    rows = encode_block(table(), block("10,car,0,2020-01-01,no", "5,boat,,2020-01-03,yes"))
+    rows = encode(table(), block("10,car,0,2020-01-01,no", "5,boat,,2020-01-03,yes"))
     # The inputs: a | car, house, other | c, c is missing | d. With four columns, each input is divided by √4.
     assert (2 * rows.inputs).tolist() == [[1, 1, 0, 0, -1, 0, -1], [0, 0, 0, 1, 0, 1, 1]]
     assert rows.targets.tolist() == [0, 1]
@@ -46,19 +55,19 @@ def test_outliers_are_clipped_and_missing_values_imputed() -> None:
     agreed = table(columns=COLUMNS | {"a": {"kind": "numeric", "range": [0, 10], "missing": 10}})
     cells = block("-99,car,1,2020-01-02,no", "1e9,car,1,2020-01-02,no", ",car,1,2020-01-02,no", "x,car,1,2020-01-02,no")
     # The range [0, 10] maps to [-1, 1]. The factor 2 undoes the division by √4 for the four input columns.
-    with_agreed_fill = 2 * encode_block(agreed, cells).inputs[:, 0]
+    with_agreed_fill = 2 * encode(agreed, cells).inputs[:, 0]
     assert with_agreed_fill.tolist() == [-1, 1, 1, 1]
-    with_default_fill = 2 * encode_block(table(), cells).inputs[:, 0]
+    with_default_fill = 2 * encode(table(), cells).inputs[:, 0]
     assert with_default_fill.tolist() == [-1, 1, 0, 0], "the default is the midpoint"
 
 
 def test_encoded_rows_have_a_norm_of_at_most_one() -> None:
-    rows = encode_block(table(), block("10,car,10,2020-01-03,no", "0,,,,yes"))
+    rows = encode(table(), block("10,car,10,2020-01-03,no", "0,,,,yes"))
     assert np.linalg.norm(rows.inputs, axis=1).max() <= 1 + 1e-6
 
 
 def test_rows_without_a_known_target_are_left_out() -> None:
-    assert encode_block(table(), block("1,car,1,,no", "1,car,1,,", "1,car,1,,maybe")).targets.tolist() == [0]
+    assert encode(table(), block("1,car,1,,no", "1,car,1,,", "1,car,1,,maybe")).targets.tolist() == [0]
 
 
 def test_level_may_be_spelled_like_a_missing_value() -> None:

@@ -76,8 +76,6 @@ def add_machine_cards(
         if card is not None and not card.get("machine"):
             raise SettingsError("--identity", [f"{client} has cloud functions, whose identity is on its card"])
         updated[client] = make_machine_card(parent, client, identity)
-    if identities and root is not None and not root.supports_machines():
-        raise SettingsError(str(root.folder), ["has older modules than --identity needs: rerun `fedbucket invite`"])
     all_cards = existing | updated
     require_own_identities(
         {client: card for client, card in all_cards.items() if card and client in members.signing_keys}

@@ -13,7 +13,6 @@ from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.stores import exists
 from fedbucket.studies.monitor.overview import read_details
 from fedbucket.studies.monitor.spending import sum_spending
-from fedbucket.ui.cli.deletion_text import list_erasing_commands
 from tests.support.studies.named_tables import Network
 from tests.support.ui.visitor import ConsoleUser, text
 
@@ -141,13 +140,6 @@ def test_only_the_studys_masking_key_is_deleted(network):
         store.create(str(keys.MaskingKey(study)), b"secret")
     network.run(f"{DELETE_AT_SITE} --yes")
     assert [info.key for info in store.list("")] == [str(keys.MaskingKey("one.risk-2"))]
-
-
-@pytest.mark.parametrize("url", ["gs://bucket/team", "az://account/bucket/team", "s3://bucket/team/"])
-def test_erasing_commands_stay_within_the_buckets_folder(url):
-    listing, *_, erasing = list_erasing_commands(url)
-    assert "team/PREFIX" in listing
-    assert "team/KEY" in erasing
 
 
 def test_a_pending_stop_and_readable_updates_are_named(network):
