@@ -20,6 +20,7 @@ from fedbucket.protocol.public import (
 )
 from fedbucket.protocol.records import Cohort, Receipt, Stop
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.retired import list_retired, require_current_methods
 from fedbucket.protocol.stores import ObjectInfo, Store
 from fedbucket.protocol.stores.together import request_concurrently
 
@@ -39,7 +40,12 @@ def choose_cohort(
 
     Args:
         model_info: the metadata of the round's model, whose age is the age of the round.
+
+    Raises:
+        RetiredStudy: the study has a retired method, and no stop was requested.
     """
+    if list_retired(settings) and not is_stopped(store, settings.name):
+        require_current_methods(settings)
     age = _measure_age(store, settings, round_, model_info)
     asked = participants(store, settings, round_)
     listing = list_receipts(store, settings, round_)

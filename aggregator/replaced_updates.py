@@ -14,6 +14,7 @@ from fedbucket.protocol.errors import AlreadyExists, CohortUnreadable, NotFound,
 from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.records import Cohort, Discarded, Receipt, Stop, StoredUpdate
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.retired import list_retired
 from fedbucket.protocol.stores import Store, exists
 
 
@@ -28,7 +29,9 @@ def list_replaced(store: Store, federation: str, round_: int) -> list[str]:
 
 
 def discard_if_stopped(store: Store, settings: FederationSettings, round_: int) -> bool:
-    """Commit the final model if a stop was requested and the round's frozen cohort cannot be read.
+    """Commit the final model if a stop was requested and the round's frozen cohort cannot be averaged.
+
+    That is so if an update cannot be read, or if the study has a retired method.
 
     Returns:
         Whether the round is discarded.
@@ -41,7 +44,8 @@ def discard_if_stopped(store: Store, settings: FederationSettings, round_: int) 
     key = str(keys.Discarded(name, round_))
     if not exists(store, key):
         replaced = tuple(update.key for update in frozen.record.members if not _is_intact(store, update))
-        if not replaced or exists(store, str(keys.Model(name, round_ + 1))):
+        can_be_averaged = not replaced and not list_retired(settings)
+        if can_be_averaged or exists(store, str(keys.Model(name, round_ + 1))):
             return False
         with suppress(AlreadyExists):
             store.create(key, Discarded(federation=name, round=round_, replaced=replaced).to_bytes())

@@ -24,6 +24,7 @@ from fedbucket.protocol.masking.numbers import client_noise_sd, max_sum_round_no
 from fedbucket.protocol.model_file import PRIVACY, SUM_DIGEST, TABLE, model_file
 from fedbucket.protocol.outsiders import LARGEST_SITE, OUTSIDERS, parse_outsiders
 from fedbucket.protocol.records import Summary
+from fedbucket.protocol.settings.retired import list_retired
 from fedbucket.protocol.sums import SUM, State, SumRound, Total
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
@@ -112,8 +113,10 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
 
 def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mapping[str, str]) -> SolvedModel:
     """Return the model that follows from the round's total."""
-    kind = find_kind(inputs.settings)
-    state = kind.advance(summary.round, _read_state(inputs.model), total)
+    state = _read_state(inputs.model)
+    is_retired_stop = total is None and list_retired(inputs.settings)  # a stop ends such a study with its last model
+    if not is_retired_stop:
+        state = find_kind(inputs.settings).advance(summary.round, state, total)
 
     # Carry over the schema and privacy statement of model 0. Otherwise, a version that words the statement differently
     # would recompute other bytes, and verification would fail.

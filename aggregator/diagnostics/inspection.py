@@ -24,6 +24,7 @@ from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.public import final_reason, is_stopped, newest_model, open_model, participants, read_settings
 from fedbucket.protocol.records import Cohort, Discarded, Receipt, RemovedUpdate, Stop, Summary
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.retired import require_current_methods
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.weights.file import digest
 
@@ -107,6 +108,7 @@ class Status:
         replaced: the keys of the open round's accepted updates that have since been replaced or removed.
         void_rounds: the recent void rounds, oldest first.
         started_without: the outsiders of a study. A result names only those that its arithmetic leaves out.
+        retired: why this version does not continue an unfinished study; None if it does.
     """
 
     federation: str
@@ -133,6 +135,7 @@ class Status:
     replaced: list[str] = field(default_factory=list)
     void_rounds: list[VoidRound] = field(default_factory=list)
     started_without: list[str] = field(default_factory=list)
+    retired: str | None = None
 
 
 @dataclass(frozen=True)
@@ -253,8 +256,12 @@ def verify(store: Store, federation: str, workers: int = 1) -> Iterator[Verdict]
 
     Trained weights must match byte for byte, whereas a table model may differ by rounding. If the run's ending was
     recorded wrongly, one more verdict follows.
+
+    Raises:
+        RetiredStudy: the study has a retired method.
     """
     settings = read_settings(store, federation)
+    require_current_methods(settings)
     newest = newest_model(store, federation) or 0
     for round_ in range(newest):
         try:

@@ -30,7 +30,7 @@ import numpy as np
 from benchmarks.printing import publish
 from benchmarks.tables.quality import read_last_column
 from fedbucket.learners.additive.evaluation import read_evaluation
-from fedbucket.learners.additive.methods import choose_learner
+from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.table_metrics import measure
@@ -158,7 +158,7 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
 
 def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, seed: int) -> Iterator[Trial]:
     """Yield the trials of `runs` evaluations with fresh noise. To save time, several evaluations share one fit."""
-    learner = choose_learner(study_of(settings))
+    learner = AdditiveLearner(study_of(settings))
     normals = np.random.default_rng(seed).standard_normal
     table = learner.study.table
     initial_state = learner.initial_state()
@@ -188,8 +188,8 @@ def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, 
     normals = np.random.default_rng(seed).standard_normal
     with_means = Baseline(by=table.target if len(table.classes) == 2 else None)
     epsilon = settings.guarantee.epsilon
-    histogram_study = plan_statistics_study(settings, epsilon, None, table.method)
-    study_with_means = plan_statistics_study(settings, epsilon, with_means, table.method)
+    histogram_study = plan_statistics_study(settings, epsilon, None)
+    study_with_means = plan_statistics_study(settings, epsilon, with_means)
     for run in range(runs):
         study = histogram_study if run % 2 == 0 else study_with_means
         split = Split(training=rows, held_out=rows.take(slice(0)))  # no row is held out
@@ -234,7 +234,7 @@ def _find_target(folder: Path, file: Path) -> str:
 
 
 def list_studies(
-    folder: Path, epsilons: tuple[float, ...], method: int
+    folder: Path, epsilons: tuple[float, ...]
 ) -> Iterator[tuple[dict[str, Any], FederationSettings, Split]]:
     """Yield the labels, the settings and the rows of a folder's studies.
 
@@ -246,7 +246,7 @@ def list_studies(
     with TemporaryDirectory() as scratch:
         federation_from(Path(scratch, "study"), files, target, person="")  # "" turns off the detection of persons
         settings = read_federation(Path(scratch, "study/federation.toml"))
-    table = study_of(settings).table.model_copy(update={"method": method})
+    table = study_of(settings).table
 
     all_rows = read_sites(files, table)
     by_criteria = {"none": (table, all_rows)}
@@ -269,16 +269,15 @@ def list_studies(
 @click.argument("folders", nargs=-1, required=True, type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option("--epsilon", "epsilons", multiple=True, default=(1.0, 4.0), type=click.FloatRange(0, 4, min_open=True))
 @click.option("--runs", default=40, show_default=True, help="Runs with new noise, per table, ε and set of criteria.")
-@click.option("--method", default=2, show_default=True, type=click.IntRange(1, 2), help="The value of table.method.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
-def main(folders: tuple[Path, ...], epsilons: tuple[float, ...], runs: int, method: int, out: Path | None) -> None:
+def main(folders: tuple[Path, ...], epsilons: tuple[float, ...], runs: int, out: Path | None) -> None:
     """Measure, and print JSON."""
     cases: list[dict[str, Any]] = []
     trials_by_setting: dict[str, list[Trial]] = defaultdict(list)
     for folder in folders:
-        for case, settings, split in list_studies(folder, epsilons, method):
-            # With `table.method = 2`, a baseline table also describes the held-out rows.
-            baseline_rows = join_columns(list(split)) if method > 1 else split.training
+        for case, settings, split in list_studies(folder, epsilons):
+            # A baseline table also describes the held-out rows.
+            baseline_rows = join_columns(list(split))
             trials = list(evaluate_repeatedly(settings, split, runs, seed=len(cases)))
             trials += tabulate_repeatedly(settings, baseline_rows, runs, seed=len(cases))
             cases.append(case | {"figures": summarise_trials(trials)})

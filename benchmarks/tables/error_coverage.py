@@ -64,9 +64,9 @@ def _deal(outcomes: Floats, predictions: Floats) -> dict[str, Columns]:
     return {site: table.take(np.arange(index, len(table), 3)) for index, site in enumerate("abc")}
 
 
-def make_ranged_table(agreed: tuple[float, float] | None, version: int = UNCLIPPED_VERSION) -> Table:
+def make_ranged_table(agreed: tuple[float, float] | None) -> Table:
     """Return the schema that validates a numeric outcome with this agreed range."""
-    table = make_table(is_class=False, version=version)
+    table = make_table(is_class=False, version=UNCLIPPED_VERSION)
     outcome = table.columns["y"].model_copy(update={"range": agreed})
     return table.model_copy(update={"columns": table.columns | {"y": outcome}})
 
@@ -114,15 +114,14 @@ def _list_ranges(sites: Mapping[str, Columns]) -> Iterator[tuple[float | None, t
 @click.argument("folders", nargs=-1)
 @click.option("--held-out", is_flag=True, help="Use the public tables on which no rule was tuned.")
 @click.option("--runs", default=100, show_default=True, help="Runs per outcome, each with new noise.")
-@click.option("--version", default=UNCLIPPED_VERSION, show_default=True, help="The setting validation.version.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
-def main(folders: tuple[str, ...], held_out: bool, runs: int, version: int, out: Path | None) -> None:
+def main(folders: tuple[str, ...], held_out: bool, runs: int, out: Path | None) -> None:
     """Measure, and print JSON."""
     generator = np.random.default_rng(0)
     cases = []
     for name, sites in _list_outcomes(folders, held_out, generator):
         for missed, agreed in _list_ranges(sites):
-            figures = measure_coverage(make_ranged_table(agreed, version), sites, runs, generator)
+            figures = measure_coverage(make_ranged_table(agreed), sites, runs, generator)
             cases.append({"outcome": name, "missed": missed, "range": agreed, "figures": figures})
     publish({"privacy": f"ε = {VALIDATION_EPSILON:g} for one row, at δ = 1e-5", "cases": cases}, out)
 

@@ -35,7 +35,7 @@ from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_spl
 _METRICS = ("auc", "log_loss", "r2")
 
 
-def propose(table: Path, rows: int, sites: int, epsilon: float, holdout: str) -> FederationSettings:
+def propose(table: Path, rows: int, sites: int, epsilon: float) -> FederationSettings:
     """Return the study that `fedbucket new` proposes, for sites of equal size. An ε of 0 means no privacy."""
     with TemporaryDirectory() as scratch, table.open(newline="") as file:
         target = next(csv.reader(file))[-1]
@@ -44,7 +44,6 @@ def propose(table: Path, rows: int, sites: int, epsilon: float, holdout: str) ->
     training_rows = rows * 4 // 5  # a fifth is held out
     content["client"] = [{"id": f"site-{site}", "examples": training_rows // sites} for site in range(sites)]
     content["round"]["quorum"] = sites
-    content["table"]["holdout"] = holdout
     return validate(FederationSettings, content, table.name)
 
 
@@ -74,7 +73,7 @@ def score_run(
     outputs = AdditiveModel.from_state(table, state).outputs(population.values)
     truth = measure(outputs, population.values[table.target])
     evaluation = read_evaluation(table, state)
-    released = evaluation.metrics if evaluation and table.holds_out_rows else {}
+    released = evaluation.metrics if evaluation else {}
     yield from (score_estimate(name, released.get(name), truth[name]) for name in _METRICS if name in truth)
 
 
@@ -82,7 +81,6 @@ def score_run(
 @click.argument("tables", nargs=-1, required=True, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--sites", "site_counts", multiple=True, default=(1, 3, 10), type=click.IntRange(1))
 @click.option("--epsilon", "epsilons", multiple=True, default=(4.0, 0.0), help="0 for no differential privacy.")
-@click.option("--holdout", default="secret", type=click.Choice(["secret", "inputs", "divided"]), show_default=True)
 @click.option("--rows", default=6000, show_default=True, help="The total number of rows at all sites.")
 @click.option("--runs", default=100, show_default=True, help="Runs per table, number of sites and ε.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
@@ -90,7 +88,6 @@ def main(
     tables: tuple[Path, ...],
     site_counts: tuple[int, ...],
     epsilons: tuple[float, ...],
-    holdout: str,
     rows: int,
     runs: int,
     out: Path | None,
@@ -99,7 +96,7 @@ def main(
     cases: list[dict[str, Any]] = []
     trials_by_setting: dict[str, list[Trial]] = defaultdict(list)
     for table, sites, epsilon in product(tables, site_counts, epsilons):
-        settings = propose(table, rows, sites, epsilon, holdout)
+        settings = propose(table, rows, sites, epsilon)
         generator = np.random.default_rng(len(cases))  # a different seed for each case
         training, held_out = read_split(table, learner_of(settings).study.table)
         population = join_columns([training, held_out])

@@ -48,7 +48,7 @@ def measure_means(negative_share: float, site_rows: int, runs: int) -> dict[str,
             frame = pd.DataFrame(balances.round()).add_prefix("balance_")
             frame["closed"] = generator.integers(0, 2, site_rows)
             frame.to_csv(Path(scratch, f"site-{site}.csv"), index=False)
-        _, settings, split = next(list_studies(Path(scratch), epsilons=(1.0,), method=2))
+        _, settings, split = next(list_studies(Path(scratch), epsilons=(1.0,)))
     trials = tabulate_repeatedly(settings, join_columns(list(split)), runs, seed=0)
     return summarise_trials(list(trials))["mean"]
 

@@ -76,7 +76,7 @@ def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table
     else:
         task = "regression"
     content = {"version": 2, "task": task, "target": "y", "columns": columns | _OUTCOMES[kind]} | model
-    return validate(Table, content, "simulation")
+    return validate(Table, content | {"method": NEWEST_METHOD, "skip_empty_lines": True}, "simulation")
 
 
 def true_survival(linear: Floats, time: float | Floats) -> Floats:

@@ -37,10 +37,9 @@ def summarise(results: list[dict[str, Any]], method: str) -> dict[str, float]:
 @click.command(help=__doc__)
 @click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True)
 @click.option("--jobs", type=click.IntRange(min=1), default=80, show_default=True)
-@click.option("--version-1", "has_version_1", is_flag=True, help="Also train with train.fedavg_version = 1.")
 @click.option("--out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
-def main(seed: int, jobs: int, has_version_1: bool, out: Path | None) -> None:
-    methods = ["pooled", "weighted", "version-1"] if has_version_1 else ["pooled", "weighted"]
+def main(seed: int, jobs: int, out: Path | None) -> None:
+    methods = ["pooled", "weighted"]
     results: list[dict[str, Any]] = []
     for number in range(jobs):
         drawn = draw_job(np.random.default_rng([seed, number]))

@@ -1,4 +1,4 @@
-"""Compare FedAvg's default with its version 1, with the plain mean, and with pooled training. Prints JSON.
+"""Compare FedAvg's default with the plain mean and with pooled training. Prints JSON.
 
     python -m benchmarks.weighted_mean --job wages --job word-lstm --runs 1
 
@@ -38,12 +38,7 @@ from benchmarks.training.small_jobs import Job, Rows, Score, join_rows
 from fedbucket.studies.create.methods import LOCAL_ADAMW
 
 _SITES = ("north", "south", "west")
-_MEANS = {
-    "weighted": {},
-    "version-1": {"fedavg_version": 1},
-    "plain": {"moment_weights": False},
-    "shared": {"moment_weights": False, "shared_moments": True},
-}
+_MEANS = {"weighted": {}, "plain": {"moment_weights": False}}
 _POOLED = "pooled"
 _BATCH_SIZE = 32
 _PRETRAINED_RATES = (1e-4, 1e-3)

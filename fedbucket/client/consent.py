@@ -14,6 +14,7 @@ from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, NotFound
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, format_promised_epsilon
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, Guarantee
+from fedbucket.protocol.settings.retired import require_current_methods
 from fedbucket.protocol.settings.sampling import compute_sampled_epsilon, list_false_claims
 from fedbucket.protocol.stores import Store, exists
 
@@ -40,7 +41,8 @@ def check(client: ClientSettings, federation: str, settings: FederationSettings)
 
 
 def check_round(client: ClientSettings, settings: FederationSettings, round_: int) -> None:
-    """Raise ConsentRefused for a round beyond the last, because the agreed ε covers only the agreed rounds."""
+    """Raise ConsentRefused for a round of a retired method, or one beyond the last, which the agreed ε omits."""
+    require_current_methods(settings)
     if round_ >= settings.total_rounds:
         raise ConsentRefused(
             f"{client.id} agreed to {settings.total_rounds} rounds of {settings.name}, numbered from 0, but round "

@@ -7,10 +7,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import FederationSettings
 
 _HERE = Path(__file__).parent
-BUILT_IN: Mapping[str, Path] = {
-    "table": _HERE / "neural/table_task.py",
-    "statistics": _HERE / "superseded/counting_task.py",
-}
+BUILT_IN: Mapping[str, Path] = {"table": _HERE / "neural/table_task.py"}
 """The file of each built-in task, by the name that an agreement gives it."""
 
 

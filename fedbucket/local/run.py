@@ -25,6 +25,7 @@ from fedbucket.local.pool import Pool
 from fedbucket.local.preflight import require_identical_task_copies
 from fedbucket.local.progress import Progress
 from fedbucket.local.results import Announce, write_results
+from fedbucket.local.run_reading import find_run_reading
 from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.simulator import Simulator
 from fedbucket.protocol import keys
@@ -38,7 +39,7 @@ from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder, read_folder
 from fedbucket.reports.runs.journal import read_rounds
 from fedbucket.reports.runs.lock import lock_run
-from fedbucket.reports.runs.started_run import choose_run_path, find_started_run
+from fedbucket.reports.runs.started_run import choose_run_path, find_run_to_resume
 from fedbucket.studies.propose.start import describe_learned_columns, require_distinct_levels
 from fedbucket.wording import series
 
@@ -87,10 +88,12 @@ def run_federation(
 
     Raises:
         SettingsError: the settings are invalid.
+        RetiredStudy: the run's folder holds a study with a retired method.
         PrivacyError: the privacy settings cannot be met.
         RunStopped: a person must act before the run can continue, or `init` does not hold the task's weights.
     """
-    folder = read_folder(federation, changes, find_started_run(federation, out, changes))
+    started = find_run_to_resume(federation, out, changes)
+    folder = read_folder(federation, changes, started)
     if not baselines:
         folder = replace(folder, local=folder.local.model_copy(update={"baselines": False}))
     settings = folder.settings
@@ -102,6 +105,8 @@ def run_federation(
     if out is None:
         out = choose_run_path(settings.name, changes or {})
     run = _choose_run_folder(folder, out.resolve(), simulate=simulate, charge_ledgers=charge_ledgers)
+    if started is not None:
+        find_run_reading(folder, run)  # refuses a retired reading of cells, before anything is recomputed
     has_started = bool(read_rounds(run.rounds))
     _require_usable_folder(run, has_started)
     require_distinct_levels(run.parent, settings)  # `predict` would keep apart what the sites have merged

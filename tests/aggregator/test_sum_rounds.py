@@ -21,6 +21,7 @@ from fedbucket.aggregator.diagnostics.inspection import outcome, verify
 from fedbucket.aggregator.next_model import commit, read_summary
 from fedbucket.aggregator.receipts import validate_answer
 from fedbucket.client import rounds as client_rounds
+from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.learners.additive.learner import AdditiveLearner
@@ -102,7 +103,8 @@ def test_every_upload_has_the_noise_that_its_charge_claims(finished):
     learner = learner_of(finished.settings)
     standardized = {}
     for client in finished.settings.roster:
-        split = read_split(finished.files[client], finished.settings.table)
+        key = public_holdout_key(client)
+        split = read_split(finished.files[client], finished.settings.table, holdout_key=key)
         for charge in charges_of(finished, client):
             upload = finished.parent_bucket.read(str(keys.Answer("study", client, charge.round)))
             uploaded = layout.load(upload)["sum"]
@@ -274,9 +276,9 @@ def test_study_continues_after_any_void_round(tmp_path, void):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("method", "masked"), [(1, False), (2, False), (2, True)])
-def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
-    table = schema(PATIENTS, method=method, include={"age": {"at_least": 83.0}})
+@pytest.mark.parametrize("masked", [False, True])
+def test_missing_sites_and_excluded_rows_are_reported(tmp_path, masked):
+    table = schema(PATIENTS, include={"age": {"at_least": 83.0}})
     settings = table_settings("abcde", quorum=4, masked=masked, examples=90, table=table)
     # Rounds 4 to 6 fit the model. Client e misses the last two of them, and both evaluation rounds.
     federation = TableFederation(tmp_path, settings)
@@ -285,12 +287,11 @@ def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
     assert results["row_flow"]["missing_sites"] == {"e": {"fitting": 2, "other": 2}}
     assert any("e is missing from 2 of 3 fitting rounds" in line for line in read_findings(settings, results).warnings)
     assert verdicts(federation.parent_bucket) == {"good"}
-    if method > 1:  # version 1 of the additive method does not count the excluded rows
-        assert results["row_flow"]["counts"] is None  # they come from the last fitting round, which e has missed
-        excluded = kind_of(settings).read_results(federation.parent_bucket, 5)["row_flow"]["counts"]["excluded"]
-        exact = sum(read_split(federation.files[name], settings.table).left_out.excluded for name in "abcde")
-        assert exact > 4400
-        assert excluded["value"] == pytest.approx(exact, abs=6 * excluded["error"])
+    assert results["row_flow"]["counts"] is None  # they come from the last fitting round, which e has missed
+    excluded = kind_of(settings).read_results(federation.parent_bucket, 5)["row_flow"]["counts"]["excluded"]
+    exact = sum(read_split(federation.files[name], settings.table).left_out.excluded for name in "abcde")
+    assert exact > 4400
+    assert excluded["value"] == pytest.approx(exact, abs=6 * excluded["error"])
 
 
 @pytest.mark.lengthy

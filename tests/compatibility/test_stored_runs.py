@@ -17,7 +17,7 @@ from tests.support.patience import WAIT_TIMEOUT
 
 FINISHED = [f"{commit}/finished" for commit in TASK_COMMITS]
 INTERRUPTED_UNMASKED = [f"{commit}/{name}" for commit in TASK_COMMITS for name in ("interrupted", "interrupted-dp-sgd")]
-INTERRUPTED = [*INTERRUPTED_UNMASKED, "a625a72c/masked-dp-sgd", "857a6ba/masked"]
+INTERRUPTED = [*INTERRUPTED_UNMASKED, "a625a72c/masked-dp-sgd"]
 BUCKET = Path("run/buckets/parent/study")
 
 
@@ -76,13 +76,27 @@ def test_json_outputs_match_the_earlier_version(stored):
     assert current["ledger"]["epsilon_spent"] == pytest.approx(earlier["ledger"]["epsilon_spent"], rel=1e-3)
 
 
-@pytest.mark.parametrize("stored", [*FINISHED, "857a6ba/masked"], indirect=True)
+@pytest.mark.parametrize("stored", [*FINISHED, "a625a72c/masked-dp-sgd"], indirect=True)
 def test_verify_finds_a_changed_update_in_a_stored_run(stored):
     update = BUCKET / "updates/hospital-a/000000.safetensors"
     content = bytearray(update.read_bytes())
     content[-1] ^= 1  # flip one bit
     update.write_bytes(content)
     assert CliRunner().invoke(main, READERS["verify"], catch_exceptions=False).exit_code == 1
+
+
+@pytest.mark.parametrize("stored", ["857a6ba/masked"], indirect=True)
+def test_a_run_with_a_retired_table_opens_but_does_not_resume(stored):
+    earlier = json.loads(Path("printed.json").read_text())
+    before = read_objects()
+    assert "table.version = 1" in json_output(*READERS["status"])["retired"]
+    spent = json_output(*READERS["ledger"])["epsilon_spent"]
+    assert spent == pytest.approx(earlier["ledger"]["epsilon_spent"], rel=1e-3)
+    for words in (READERS["verify"], ("run", "study/federation.toml", "--out", "run")):
+        refused = CliRunner().invoke(main, words, catch_exceptions=False)
+        assert refused.exit_code == 1
+        assert "fedbucket 0.12.0" in refused.output
+    assert read_objects() == before
 
 
 @pytest.mark.parametrize("stored", FINISHED, indirect=True)

@@ -1,41 +1,90 @@
-"""Table studies that earlier versions wrote (see `table_studies`) open, verify, resume and give the same figures."""
+"""Table studies from before 0.12.0 (see `table_studies`) open, give the same figures, and keep their cost.
+
+One with a retired method is neither verified nor continued.
+"""
 
 import json
 from copy import deepcopy
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from fedbucket.aggregator import rounds
+from fedbucket.client.consortium.budgets import plan_spending
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.local.statistics import describe_published
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings.retired import list_retired
+from fedbucket.protocol.stores import open_store
+from fedbucket.ui.cli import main
 from tests.compatibility.json_fields import field_names
-from tests.compatibility.make_fixtures import open_fixture
-from tests.compatibility.table_studies import HERE, STUDIES, finish, read_results, read_state, relocate_members
+from tests.compatibility.make_fixtures import unpack_study
+from tests.compatibility.table_studies import CONSORTIUMS, COUNTING, RUN, SITES, STUDIES, fedbucket, read_results
 
-pytestmark = pytest.mark.parametrize(
-    ("commit", "name"),
-    [
-        pytest.param(commit, name, marks=pytest.mark.lengthy if name == "encoder" else ())
-        for commit, names in STUDIES.items()
-        for name in names
-    ],
-)
+pytestmark = pytest.mark.lengthy
+
+FINISHED = [(commit, name) for commit, names in STUDIES.items() for name in names]
+PRIVATE = [(commit, name) for commit, name in FINISHED if not name.endswith("-exact")]
+UNFINISHED = [
+    *(("d0f592f", name) for name in ("additive", "glm", "survival-exact", "statistics", "consortium")),
+    ("92789b4a", "consortium"),
+    ("987c6d0a", "rescaled"),
+    ("0bbc65ba9", "glm"),
+]
 
 
-@pytest.fixture
-def unpack(commit, name, tmp_path, monkeypatch):
-    """Return a function that unpacks the study into the working directory and returns the earlier version's output."""
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    if name == "encoder":
-        pytest.importorskip("transformers")
 
-    def unpack(state):
-        with open_fixture(f"{commit}/{name}-{state}") as content:
-            content.extractall()
-        for path in [*Path().glob("*/private"), *Path().glob("*/private/**/*")]:
-            path.chmod(0o700 if path.is_dir() else 0o600)
-        relocate_members(HERE, Path.cwd().as_uri())  # HERE is the archive's placeholder for the working directory
-        return json.loads(Path("printed.json").read_text())
 
-    return unpack
+def open_study(name):
+    """Return the unpacked study's bucket and settings."""
+    if name in CONSORTIUMS:
+        store = open_store(Path("parent").resolve().as_uri())
+        return store, read_settings(store, "grove.study")
+    (folder,) = Path("run").resolve().rglob("buckets/parent")
+    store = open_store(folder.as_uri())
+    (study,) = store.folders()
+    return store, read_settings(store, study)
+
+
+def find_ledger_folder(name):
+    """Return the folder of the ledger of the site "a"."""
+    site = Path("a") if name in CONSORTIUMS else next(Path("run").rglob("private/a"))
+    entries = site.resolve().rglob("ledger/*/000001.json")  # a member's other ledger has only its first entry
+    return next(entries).parent
+
+
+def read_chain(name):
+    folder = find_ledger_folder(name)
+    return Ledger(open_store(folder.parent.parent.as_uri()), folder.name).chain()
+
+
+def read_state(name):
+    """Return the JSON output of `status` and, for a study with DP, `privacy ledger`."""
+    store, settings = open_study(name)
+    is_model_run = name not in CONSORTIUMS and name not in COUNTING
+    where = ["run"] if is_model_run else [store.url, "--study", settings.name]
+    status = CliRunner().invoke(main, ["status", *where, "--json"], catch_exceptions=False)
+    state = {"status": json.loads(status.stdout)}
+    assert status.exit_code == 0 or not state["status"]["outcome"]["fitted"]
+    if settings.uses_dp:
+        client = ["a/client.toml"] if name in CONSORTIUMS else ["study/clients/a.toml", "--run", "run"]
+        state["ledger"] = json.loads(fedbucket("privacy", "ledger", *client, "--json"))
+    return state
+
+
+def read_stored_results(name):
+    """Return the figures of a finished study, without running it again."""
+    if name in COUNTING:
+        store, settings = open_study(name)
+        return json.loads(json.dumps(describe_published(store, settings.name, Path("page")).content))
+    if name.startswith("validation"):
+        return read_state(name)["status"]
+    return read_results(name)
 
 
 def stored_objects():
@@ -43,6 +92,12 @@ def stored_objects():
     files = [path for path in Path().rglob("*") if "parent" in path.parts or "private" in path.parts]
     assert files
     return {path: path.read_bytes() for path in files if path.suffix in (".json", ".safetensors")}
+
+
+def assert_refused(*words):
+    result = CliRunner().invoke(main, words, catch_exceptions=False)
+    assert result.exit_code == 1, result.output
+    return result.output
 
 
 def assert_contains(current, earlier, path=""):
@@ -141,6 +196,14 @@ def without_extended_intervals(earlier, current):
     return earlier
 
 
+def with_sorted_lines(results):
+    """Sort a baseline table by column. A run listed the columns as its draft did, whose order is not published."""
+    if not results.get("baseline"):
+        return results
+    lines = sorted(results["baseline"]["lines"], key=lambda line: line["column"])
+    return results | {"baseline": results["baseline"] | {"lines": lines}}
+
+
 def assert_at_most(smaller, larger):
     assert smaller <= larger or smaller == pytest.approx(larger, rel=1e-6)
 
@@ -151,9 +214,11 @@ def assert_same_state(current, earlier):
         assert current["ledger"]["epsilon_spent"] == pytest.approx(earlier["ledger"]["epsilon_spent"], rel=1e-3)
 
 
-@pytest.mark.lengthy
-def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpack):
-    earlier = unpack("finished")
+@pytest.mark.parametrize(("commit", "name"), FINISHED)
+def test_a_finished_study_opens_with_the_same_figures(commit, name):
+    if name == "encoder":
+        pytest.importorskip("transformers")
+    earlier = unpack_study(f"{commit}/{name}-finished")
     before = stored_objects()
     assert earlier["status"]["finished"]
     state = read_state(name)
@@ -166,33 +231,107 @@ def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpa
         expected = without_corrected_figures(earlier["results"])
     else:
         expected = earlier["results"]
-    results = read_results(name)
+    results = read_stored_results(name)
+    results, expected = map(with_sorted_lines, (results, expected))
     expected = without_corrected_intervals(expected)
     expected = without_adjusted_counts(expected, results)
     expected = without_extended_intervals(expected, results)
     assert_contains(results, expected)
+    store, settings = open_study(name)
+    assert json.loads(fedbucket("report", store.url, "--study", settings.name, "--json"))["summary"]
+    fedbucket("export", store.url, "--study", settings.name, "--to", "docx", "--out", "exported.docx")
     assert before.items() <= stored_objects().items()  # no object was changed or removed
 
 
-@pytest.mark.lengthy
-def test_unfinished_study_resumes_to_the_same_result(commit, name, unpack):
-    earlier = unpack("unfinished")
-    before = stored_objects()
-    assert earlier["status"]["finished"] is None
-    assert_same_state(read_state(name), earlier)
-    finish(name)
-    # A client may delete its checkpoints when the study ends.
-    lasting = {path: content for path, content in before.items() if "/checkpoints/" not in str(path)}
-    assert lasting.items() <= stored_objects().items()
-
-    with open_fixture(f"{commit}/{name}-finished") as content:
-        finished = json.loads(content.read("printed.json"))
-    state = read_state(name)
-    results = read_results(name)
-    assert_same_state(state, finished)
-    assert results.keys() == finished["results"].keys()
-    if name.endswith("-exact"):  # a study without DP, whose results do not depend on newly drawn noise
-        assert_contains(results, without_corrected_intervals(finished["results"]))
+@pytest.mark.parametrize(("commit", "name"), FINISHED)
+def test_a_finished_study_verifies_unless_it_is_retired(commit, name):
+    unpack_study(f"{commit}/{name}-finished")
+    store, settings = open_study(name)
+    verify = ("verify", store.url, "--study", settings.name)
+    if list_retired(settings):
+        assert "fedbucket 0.12.0" in assert_refused(*verify)
     else:
-        charged_rounds = [charge["round"] for charge in state["ledger"]["charges"]]
-        assert charged_rounds == [charge["round"] for charge in finished["ledger"]["charges"]]
+        assert ", 0 bad" in fedbucket(*verify)
+
+
+@pytest.mark.parametrize(("commit", "name"), PRIVATE)
+def test_the_plan_costs_what_the_study_was_charged(commit, name):
+    """`privacy restore` charges this plan."""
+    unpack_study(f"{commit}/{name}-finished")
+    _, settings = open_study(name)
+    charges = [charge for charge in read_chain(name).charges.values() if charge.federation == settings.name]
+    planned = plan_spending("a", settings, read_chain(name))
+    assert [(spending.round, spending.held_out) for spending in planned] == [
+        (charge.round, charge.held_out) for charge in charges
+    ]
+    for spending, charge in zip(planned, charges, strict=True):
+        (planned_event,), (charged_event,) = spending.events, charge.events
+        assert planned_event.noise_multiplier == pytest.approx(charged_event.noise_multiplier, rel=1e-9)
+
+
+@pytest.mark.parametrize("commit", ["d0f592f", "92789b4a", "26c7432b"])
+def test_lost_charges_are_restored(commit):
+    earlier = unpack_study(f"{commit}/consortium-finished")["ledger"]
+    _, *later_entries = sorted(find_ledger_folder("consortium").glob("*.json"))
+    for entry in later_entries:  # the backup is older than the study
+        entry.unlink()
+
+    fedbucket("privacy", "restore", "a/client.toml", "--yes")
+
+    restored = read_state("consortium")["ledger"]
+    restored_rounds = sorted(charge["round"] for charge in restored["charges"])
+    assert restored_rounds == [charge["round"] for charge in earlier["charges"]]
+    assert restored["epsilon_spent"] >= 0.999 * earlier["epsilon_spent"]
+
+
+def list_round_objects():
+    """Return the stored objects without the heartbeats, and without a member's notes and copies."""
+    objects = stored_objects()
+    kept = ("ledger", "releases", "updates", "rounds", "models", "inbox")
+    return {
+        path: content
+        for path, content in objects.items()
+        if set(kept) & set(path.parts) and "_heartbeats" not in path.parts
+    }
+
+
+@pytest.mark.parametrize(("commit", "name"), UNFINISHED)
+def test_an_unfinished_retired_study_is_refused_and_can_be_stopped(commit, name):
+    earlier = unpack_study(f"{commit}/{name}-unfinished")
+    store, settings = open_study(name)
+    state = read_state(name)
+    assert_same_state(state, earlier)
+    assert "fedbucket 0.12.0" in state["status"]["retired"]
+    before = list_round_objects()
+
+    assert "retired method" in assert_refused("parent", "run", store.url, "--once")
+    if name in CONSORTIUMS:
+        for site in SITES:
+            CliRunner().invoke(main, ["client", "run", f"{site}/client.toml", "--once"], catch_exceptions=False)
+    elif name not in COUNTING:
+        assert "fedbucket 0.12.0" in assert_refused(*RUN)
+    assert list_round_objects() == before
+
+    fedbucket("stop", store.url, "--study", settings.name, "--yes")
+    rounds.sweep(rounds.Parent(store, open_store, time_limit=0), "timer")  # it raises no more alerts
+    stopped = read_state(name)
+    assert stopped["status"]["finished"] == "stopped"
+    assert stopped.get("ledger", {}).get("charges") == state.get("ledger", {}).get("charges")
+    fedbucket("report", store.url, "--study", settings.name, "--json")
+    if name in CONSORTIUMS:
+        fedbucket("client", "run", "a/client.toml", "--once")
+    fedbucket("prune", "--parent", store.url, "--study", settings.name, "--delete", "--yes")
+
+
+def test_a_member_can_withdraw_from_a_retired_study():
+    unpack_study("92789b4a/consortium-unfinished")
+    store, settings = open_study("consortium")
+    fedbucket("withdraw", "a/client.toml", "--study", "study", "--yes")
+    fedbucket("client", "run", "a/client.toml", "--once")
+    assert store.read(str(keys.Departure(settings.name, "a")))
+
+
+@pytest.mark.parametrize("command", ["evaluate", "personalize"])
+def test_rows_are_not_split_again_for_a_retired_study(command):
+    unpack_study("92789b4a/consortium-finished")
+    assert "fedbucket 0.12.0" in assert_refused("client", command, "a/client.toml", "--study", "study")

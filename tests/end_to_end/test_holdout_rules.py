@@ -1,8 +1,8 @@
 """The rules that choose a site's held-out rows, and their privacy cost.
 
 A study has two total costs: one for its training rounds and one for its evaluation. The "secret" rule is random and
-keeps each row in one set, so only one total is charged. Under the earlier rules, "inputs" and "divided", a row may
-count in both sets. Where that can happen, both totals are shown and charged.
+keeps each row in one set, so only one total is charged. Under the retired rules, "inputs" and "divided", a row may
+count in both sets. Where that can happen, a stored study is charged both totals.
 """
 
 import numpy as np
@@ -166,7 +166,7 @@ def test_parent_corrects_for_holdout_weights(tmp_path):
     assert read_evaluation(study.table, state).row_count.value == pytest.approx(len(split.held_out), abs=1)
 
 
-@pytest.mark.parametrize("table", [{"holdout": "secret"}, {"holdout": "inputs"}, {"model": "counts"}], ids=str)
+@pytest.mark.parametrize("table", [{"holdout": "secret"}, {"model": "counts"}], ids=str)
 def test_malformed_lines_move_no_private_sum(tmp_path, table):
     content = schema({"age": NUMERIC}, method=2, **table)
     study = table_settings(table=content, rounds=1)
@@ -203,51 +203,16 @@ def test_the_statement_and_the_planned_charge_follow_the_rule(table, costs_both)
     assert states_larger_bound == costs_both
 
 
-def start_and_approve(grove, **table):
-    study = grove.start(table=TABLE | table)
-    review = text(grove.approve("alder"))
+@pytest.mark.lengthy
+def test_a_member_is_charged_one_total(tmp_path):
+    grove = MemberFolders(tmp_path, budget=9)
+    grove.start()
+    assert "outdated hold-out rule" not in text(grove.approve("alder"))
     grove.approve("birch")
-    return study, review
-
-
-@pytest.mark.lengthy
-@pytest.mark.parametrize(("holdout", "spent"), [("secret", 4), ("divided", BOTH_TOTALS)])
-def test_a_member_is_shown_and_charged_the_true_cost(tmp_path, holdout, spent):
-    grove = MemberFolders(tmp_path, budget=9)
-    _, review = start_and_approve(grove, holdout=holdout)
     grove.step(POLLS_TO_FINISH)
     ledger = read_json("privacy", "ledger", grove.file("alder"))
-    if holdout == "secret":
-        assert "outdated hold-out rule" not in review
-    else:
-        assert "outdated hold-out rule" in review
-    assert ledger["epsilon_spent"] == pytest.approx(spent, abs=0.02)
+    assert ledger["epsilon_spent"] == pytest.approx(4, abs=0.02)
     assert ledger["epsilon_true_bound"] is None  # it is given only if the ledger has charged too little
-
-
-@pytest.mark.lengthy
-def test_shortfall_counts_both_totals(tmp_path, caplog):
-    grove = MemberFolders(tmp_path, budget=9)
-    start_and_approve(grove, holdout="divided")
-    client_file = grove.file("alder")
-    # Lower the budget, so that it covers one total (ε = 4), but not both.
-    client_file.write_text(client_file.read_text().replace("epsilon = 9", "epsilon = 5"))
-    grove.step(2)
-    assert "the privacy budget of alder covers only" in caplog.text
-
-
-@pytest.mark.lengthy
-def test_earlier_approval_keeps_its_charge_and_shows_bound(tmp_path, monkeypatch):
-    grove = MemberFolders(tmp_path, budget=4.5)
-    with monkeypatch.context() as earlier:  # approve as an earlier version did, which charged only one total
-        earlier.setattr(budgets, "can_cost_both_totals", lambda _: False)
-        study, _ = start_and_approve(grove, holdout="divided")
-    grove.step(POLLS_TO_FINISH)
-    ledger = read_json("privacy", "ledger", grove.file("alder"))
-    assert len(ledger["charges"]) == study.total_rounds
-    assert (ledger["epsilon_spent"], ledger["epsilon_true_bound"]) == pytest.approx((4, BOTH_TOTALS), abs=0.02)
-    for command in (["privacy", "ledger"], ["studies"]):
-        assert "outdated hold-out rule in grove.first" in text(run(*command, grove.file("alder")))
 
 
 @pytest.mark.lengthy

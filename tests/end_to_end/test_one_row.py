@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
-from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.consortium.invitations import Invitation
 from fedbucket.protocol.errors import PrivacyError, SettingsError
 from fedbucket.protocol.model_file import TableModelFile
@@ -29,7 +29,7 @@ from fedbucket.studies.check.table_check import check_table
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.propose.start import describe_noise_level, first_table_model
 from fedbucket.tables.checks.fitness import assess
-from fedbucket.tables.rows.columns import Split, read_split
+from fedbucket.tables.rows.columns import Split
 from fedbucket.ui.cli.consortium.join import check_data
 from tests.support.data.tables import NUMERIC, patients, schema, table_of, table_settings
 from tests.support.studies.extreme_studies import (
@@ -104,7 +104,7 @@ def test_unsafe_column_settings_are_refused(column):
 
 
 def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
-    learner = learner_for(StudyParameters(table_of({"age": NUMERIC}), rounds=2, rows=100, noise_sd=1.0))
+    learner = AdditiveLearner(StudyParameters(table_of({"age": NUMERIC}), rounds=2, rows=100, noise_sd=1.0))
     rows = generate_rows(learner.study.table, 21, np.random.default_rng(0))
     sum_rows = learner.sum_rows
     faulty_row = 13
@@ -140,39 +140,6 @@ def test_misspelled_class_is_refused(tmp_path):
     assert not fits(table_settings(table=schema({"age": NUMERIC})), write_rows(tmp_path / "rows.csv", rows))
 
 
-@pytest.mark.lengthy
-@pytest.mark.parametrize(("holdout", "is_stable"), [("inputs", True), ("divided", False)])
-def test_row_keeps_its_set_when_other_rows_change(tmp_path, holdout, is_stable):
-    """The rule "inputs" uses only a row's inputs. "divided" also uses its target and its index among identical rows."""
-    table = table_of({"age": NUMERIC}, holdout=holdout)
-    generator = np.random.default_rng(0)
-    destinations_by_age = {age: set() for age in range(12)}
-
-    def split(rows):
-        return read_split(write_rows(tmp_path / "rows.csv", rows, ["age", "y"]), table)
-
-    def destination_of(row, others):
-        first_row = [99, 0]  # keeps the table from being empty
-        before = split([first_row, *others])
-        after = split([first_row, row, *others])
-        added_training = len(after.training) - len(before.training)
-        added_held_out = len(after.held_out) - len(before.held_out)
-        assert sorted([added_training, added_held_out]) == [0, 1]
-        return "training" if added_training else "held-out"
-
-    for _ in range(8):
-        row_count = generator.integers(60)
-        others = [[generator.integers(12), generator.integers(2)] for _ in range(row_count)]
-        for age, destinations in destinations_by_age.items():
-            destinations.add(destination_of([age, generator.integers(2)], others))
-    assert set().union(*destinations_by_age.values()) == {"training", "held-out"}
-    moved_ages = [age for age, destinations in destinations_by_age.items() if len(destinations) > 1]
-    if is_stable:
-        assert not moved_ages
-    else:
-        assert moved_ages
-
-
 @pytest.mark.parametrize(
     ("inputs", "holdout", "condition"),
     [({"age": NUMERIC}, "inputs", "inputs corrected"), ({"ward": WARD}, "secret", "while identical rows arrive")],
@@ -181,24 +148,15 @@ def test_the_statement_names_what_can_move_a_row(inputs, holdout, condition):
     assert condition in str(privacy_statement(table_settings(table=schema(inputs, holdout=holdout))))
 
 
-def test_no_category_is_held_out_as_a_whole(tmp_path):
-    """The rule "inputs" keeps equal inputs together. It would hold out whole wards here, so it holds out nothing."""
-    study = table_settings(table=schema({"ward": WARD}, holdout="inputs"))
-    file = write_rows(tmp_path / "rows.csv", ORDINARY)
-    training, _ = read_split(file, study.table)
-    assert len(training) == len(ORDINARY)
-    assert kind_of(study).describe().notices[-1].code == "no-evaluation"
-
-
 @pytest.mark.parametrize(("inputs", "is_warned"), [({"age": NUMERIC}, True), ({"age": NUMERIC, "ph": NUMERIC}, False)])
-def test_grouped_holdout_causes_a_warning(inputs, is_warned):
+def test_a_stored_model_with_a_grouped_holdout_warns(inputs, is_warned):
     """The warning is for fewer than 10,000 combinations of inputs, where a numeric input counts as 100 values.
 
     `age` alone has 100 combinations, and adding `ph` gives 100 × 100, which is enough.
     """
-    study = table_settings(table=schema(inputs, holdout="inputs"))
+    study = table_settings(table=schema(inputs, holdout="inputs", method=2))
     generator = np.random.default_rng(0)
-    kind = kind_of(study)
-    state = run_in_memory(kind.learner, Split(patients(2400, generator), patients(600, generator)))
-    model = kind.load(TableModelFile(study.table, state, ""), "test")
+    current = kind_of(table_settings(table=schema(inputs)))
+    state = run_in_memory(current.learner, Split(patients(2400, generator), patients(600, generator)))
+    model = current.load(TableModelFile(study.table, state, ""), "test")
     assert any("held out together" in warning for warning in model.warnings) == is_warned

@@ -261,8 +261,8 @@ NETWORK = TABLE | {"model": "logistic", "holdout": "divided"}
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("card", "changes"),
-    [(330, {}), (330, {"holdout": "inputs"}), (330, {"person": "group"}), (100, {}), (None, {})],
-    ids=["a card for sums", "few patterns", "few persons", "an outgrown card", "no size on the card"],
+    [(330, {}), (330, {"person": "group"}), (100, {}), (None, {})],
+    ids=["a card for sums", "few persons", "an outgrown card", "no size on the card"],
 )
 def test_a_declared_size_cannot_aim_a_refusal(tmp_path, monkeypatch, card, changes):
     monkeypatch.setattr("fedbucket.studies.approve.local_checks.find_task", lambda *_: "table")

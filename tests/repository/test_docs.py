@@ -30,11 +30,11 @@ from fedbucket.client import attempts, consent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger import chain
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.learners.sums.plans import warn_of_superseded
 from fedbucket.protocol import keys, records
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, ParentSettings
 from fedbucket.protocol.settings.current_methods import VERSIONS
+from fedbucket.protocol.settings.retired import list_retired
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.triggers import dispatch, logs
 from fedbucket.protocol.triggers.events import ObjectCreated
@@ -224,7 +224,7 @@ def test_no_page_installs_the_project_by_its_name(path: Path) -> None:
 
 def test_example_schema_selects_current_methods() -> None:
     (_, schema), *_ = blocks((ROOT / "docs/how-to/tables.md").read_text(encoding="utf-8"), "toml")
-    assert warn_of_superseded(table_settings(table=tomllib.loads(schema)["table"])) == []
+    assert list_retired(table_settings(table=tomllib.loads(schema)["table"])) == []
 
 
 # --- links -----------------------------------------------------------------------------------------------------------

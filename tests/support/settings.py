@@ -3,7 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import Agreement, Budget, ClientSettings, FederationSettings, NoPrivacy, validate
+from fedbucket.protocol.settings.drafts import complete_draft
 
 EXAMPLES = {"alder": 100, "birch": 50, "cedar": 7}  # all different, so that swapped weights change the mean
 CLIENTS = tuple(EXAMPLES)
@@ -16,6 +18,14 @@ PRIVATE = {
     "delta": 1e-5,
     "clip_norm": 1.0,
 }
+
+
+def with_methods(content: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the content with today's methods. If it names a retired one, it is a stored study, and stays as it is."""
+    try:
+        return complete_draft(content, "test")
+    except SettingsError:
+        return content
 
 
 def federation_settings(
@@ -55,7 +65,7 @@ def federation_settings(
             content[name] = content.get(name, {}) | value
         else:
             content[name] = value
-    return validate(FederationSettings, content, "test")
+    return validate(FederationSettings, with_methods(content), "test")
 
 
 def client_settings(client: str, settings: FederationSettings, **agreement: Any) -> ClientSettings:

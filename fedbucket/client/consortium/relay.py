@@ -70,6 +70,7 @@ from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.outages import describe_vanished, is_folder
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.retired import require_current_methods
 from fedbucket.protocol.stores import Store, exists
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.versions import require_version
@@ -403,6 +404,7 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
         return _sign_decision(member, approval, "declined")
 
     require_version(member.state, settings.name)
+    require_current_methods(settings)
     # An approval is bound to its table, including the SQL query that made the table, if any. Check first that the table
     # exists, because a missing table would be recorded as having no query.
     member.check_header(settings)

@@ -20,6 +20,7 @@ from fedbucket.protocol.errors import StoreError
 from fedbucket.protocol.public import read_rejections, read_settings
 from fedbucket.protocol.records import Finished, RejectionCode
 from fedbucket.protocol.settings import Agreement, FederationSettings
+from fedbucket.protocol.settings.retired import require_current_methods
 from fedbucket.protocol.stores import Store, exists
 from fedbucket.protocol.stores.cached import StepView
 from fedbucket.protocol.stores.prefetch import Reads, prefetch
@@ -117,4 +118,5 @@ def read_settings_if_open(client: Client, agreement: Agreement, round_: int) -> 
         if not is_round_open(client, parent, settings, round_):
             return None
     consent.check(client.settings, study, settings)
+    require_current_methods(settings)
     return settings

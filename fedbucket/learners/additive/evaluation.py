@@ -97,5 +97,5 @@ def _warn_of_convergence(table: Table, state: State) -> list[Notice]:
         return []
     remedy = "Use more rounds."
     if is_private(state) and table.has_solver_choice and table.solver < NEWEST_SOLVER:
-        remedy = f"Its solver can diverge with many classes: run a new study with table.solver = {NEWEST_SOLVER}."
+        remedy = "Its retired solver can diverge with many classes: run a new study."
     return [Notice("not-converged", "The model has not converged: its last step was still large.", remedy=remedy)]

@@ -8,7 +8,6 @@ import numpy as np
 from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.defaults import check_feature_count
 from fedbucket.learners.additive.learner import AdditiveLearner
-from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.reliability import warn_of_noise
 from fedbucket.learners.additive.table_model import AdditiveTableModel, load_additive
@@ -17,10 +16,11 @@ from fedbucket.learners.kind import Description
 from fedbucket.learners.prediction.table_model import Predictor, TableModel
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.privacy import EXACT_SITE_DISCLOSURE, NOISED_SITE_DISCLOSURE
+from fedbucket.learners.retired.plans import plan_first_additive
 from fedbucket.learners.stacking.stack import WEIGHTS, StackedTableModel, load_stack
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.kind import SumKind
-from fedbucket.learners.sums.learner import StudyParameters, study_of
+from fedbucket.learners.sums.learner import StudyParameters, SumLearner, study_of
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State
@@ -50,7 +50,13 @@ class AdditiveKind(SumKind):
 
     @classmethod
     def make_learner(cls, study: StudyParameters) -> AdditiveLearner:
-        return choose_learner(study)
+        return AdditiveLearner(study)
+
+    @classmethod
+    def build_learner(cls, study: StudyParameters) -> SumLearner:
+        if study.table.method == 1:
+            return plan_first_additive(cls.make_learner(study))
+        return super().build_learner(study)
 
     @classmethod
     def read_predictor(cls, table: Table, state: State) -> AdditiveModel:

@@ -8,7 +8,7 @@ The rounds come in this order:
 4. fit (`study.rounds` rounds): fit one curve per column by Newton steps.
 5. screening (2 rounds) and pairs, both with interactions only: choose pairs of columns, and fit them.
 6. level (2 rounds, log link only): correct the mean prediction.
-7. evaluation (2 rounds): score the model on held-out rows, and rescale it if its risks are too flat.
+7. evaluation (2 rounds): score the model on held-out rows.
 """
 
 from copy import copy
@@ -17,7 +17,6 @@ from typing import Protocol
 
 import numpy as np
 
-from fedbucket.learners.additive import rescaling
 from fedbucket.learners.additive.amounts.amount_evaluation import AmountEvaluationSums
 from fedbucket.learners.additive.amounts.amount_rounds import LEVEL, AmountRounds
 from fedbucket.learners.additive.amounts.magnitudes import MAGNITUDES, count_magnitudes
@@ -64,17 +63,13 @@ class EvaluationRounds(Protocol):
 class AdditiveLearner(SumLearner):
     """Learns ranges, fits an additive model and evaluates it, all within one budget.
 
-    Args:
-        evaluation: the implementation of the last two rounds. None selects the newest method. A model with the log
-            link ignores this, and has its own evaluation.
-
     Raises:
         SettingsError: the table has too many columns and levels.
     """
 
     adds_up = True  # a large table can be summed block by block
 
-    def __init__(self, study: StudyParameters, evaluation: EvaluationRounds | None = None) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
         check_feature_count(study.table)
         terms = terms_of(study.table)
@@ -104,8 +99,7 @@ class AdditiveLearner(SumLearner):
 
         solver_class = _choose_newton(study)
         self._newton = solver_class(study, fitted_blocks, target)
-        self._evaluation = evaluation or EvaluationSums(study.table, is_noised=study.noise_sd > 0)
-        self._rescales = study.table.rescale and study.table.can_rescale and study.is_private
+        self._evaluation: EvaluationRounds = EvaluationSums(study.table, is_noised=study.noise_sd > 0)
         self._amounts: AmountRounds | None = None
         if study.table.has_log_link:
             self._amounts = AmountRounds(study, self._budget.magnitudes, self._budget.level)
@@ -146,8 +140,6 @@ class AdditiveLearner(SumLearner):
             state |= self._sites.initial_state()
         if self._amounts:
             state |= self._amounts.initial_state()
-        if self._rescales:
-            state |= rescaling.initial_state()
         return state | self._start_fit(state, marginals=None)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
@@ -204,7 +196,7 @@ class AdditiveLearner(SumLearner):
             return {}
 
         if kind == "evaluation":
-            return self._step_evaluation(round_ - self._first_evaluation_round, state, total)
+            return self._evaluation.step(round_ - self._first_evaluation_round, state, total)
         if self._amounts and kind == MAGNITUDES:
             return self._amounts.take_magnitudes(total)
         if self._amounts and kind == LEVEL:
@@ -216,12 +208,6 @@ class AdditiveLearner(SumLearner):
         else:
             state = self._step_curves(round_ - self._first_fit_round, state, total)
         return {**state, **self._make_model_tensors(state)}
-
-    def _step_evaluation(self, index: int, state: State, total: Total) -> State:
-        updates = self._evaluation.step(index, state, total)
-        if not self._rescales:
-            return updates
-        return {**updates, **rescaling.step(index, {**state, **updates}, total)}
 
     def _step_ranges(self, round_: int, state: State, total: Total | None) -> State:
         if total:
@@ -297,7 +283,7 @@ class AdditiveLearner(SumLearner):
 def _choose_newton(study: StudyParameters) -> type[Newton]:
     if not study.is_private:
         return ExactNewton
-    # Version 1 of the solver used `NoisyNewton` for three or more classes too, and older studies keep it.
+    # The retired solver 1 had the rounds of `NoisyNewton`, and the charges of a stored study follow from them.
     is_multiclass = study.table.has_solver_choice
     if is_multiclass and study.table.solver > 1:
         return MulticlassNewton

@@ -1,4 +1,4 @@
-"""Find the embedding tables that keep the plain mean under `train.fedavg_version = 2`.
+"""Find the embedding tables that keep the plain mean under `train.moment_weights`.
 
 With moment weights, a token that only one site has seen takes that site's whole step, so rare tokens are learned by
 heart. A table that is also the output layer needs the moment weights all the same: otherwise the other sites outvote a

@@ -17,7 +17,7 @@ WEIGHTED_ROWS = Notice(
     "This study uses the private method of version 1, which weights rows by their inputs.",
     "Unless the model is exactly right, its estimates differ from those of the pooled rows, and its intervals often "
     "miss these.",
-    "Run a new study with version = 3 and rounds = 25.",
+    "Run a new study, which gets today's method.",
 )
 _MAX_NAMES = 8  # the maximum number of terms or columns that a sentence lists
 

@@ -93,13 +93,12 @@ class ExactLearner(SumLearner):
             self._standardised_columns.append(study.table.target)
         # Robust and clustered standard errors need the "meat" of the sandwich covariance (see `_LikelihoodSums`).
         self._has_meat = bool(study.table.person or study.table.regression.robust)
-        self._goodness_size = _GOODNESS_SIZE if study.table.regression.version > 1 else 0
         self._withholds_aliased = study.table.regression.version >= WITHHOLDING_VERSION
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         matrices = 2 if self._has_meat else 1  # the information, and optionally the sandwich's meat
-        fit_size = _HEAD_SIZE + self._term_count + matrices * packed_size(self._term_count) + self._goodness_size
+        fit_size = _HEAD_SIZE + self._term_count + matrices * packed_size(self._term_count) + _GOODNESS_SIZE
         moments_size = 2 * len(self._standardised_columns) + 1  # see `_sum_moments`
         sizes = [("moments", moments_size)] * MOMENT_ROUNDS
         sizes += [(FIT, fit_size)] * self.study.rounds
@@ -233,7 +232,7 @@ class ExactLearner(SumLearner):
             matrices.append(meat + person_scores.T @ person_scores)
         counts = FitCounts(len(rows), responses.sum(), incomplete, persons=len(person_scores))
         packed = map(pack_symmetric, matrices)
-        return np.concatenate([counts, [log_likelihood], gradient, *packed, goodness[: self._goodness_size]])
+        return np.concatenate([counts, [log_likelihood], gradient, *packed, goodness])
 
     def _list_chunks(self, rows: Columns, responses: Floats) -> Iterable[Columns]:
         """Divide the rows into the chunks over which the likelihood is summed.
@@ -257,8 +256,8 @@ class ExactLearner(SumLearner):
     def _sum_goodness(self, state: State, rows: Columns, response: Floats, log_likelihood: float) -> Floats:
         """Return the log-likelihood, the deviance and Pearson's χ². The last two are 0 where they are not measured."""
         fit = ExactState(state)
-        # A Cox model has no family, version 1 measures no goodness, and the first round has no coefficients yet.
-        if self._table.family is None or not self._goodness_size or not fit.fitted_rounds:
+        # A Cox model has no family, and the first round has no coefficients yet.
+        if self._table.family is None or not fit.fitted_rounds:
             return np.array([log_likelihood, 0.0, 0.0])
         linear = self._design.matrix(state, rows.values) @ fit.coefficients
         offset = families.offset_of(self._design, rows.values)
@@ -295,7 +294,7 @@ class ExactLearner(SumLearner):
         return families.log_likelihood(family, response, linear), information, scores
 
     def _unpack(self, total: Floats) -> _LikelihoodSums:
-        ends = [_HEAD_SIZE, _HEAD_SIZE + self._term_count, len(total) - self._goodness_size]
+        ends = [_HEAD_SIZE, _HEAD_SIZE + self._term_count, len(total) - _GOODNESS_SIZE]
         head, gradient, matrices, goodness = np.split(total, ends)
         *counts, log_likelihood = head
         packed_information, packed_meat = np.split(matrices, [packed_size(self._term_count)])
@@ -333,8 +332,7 @@ class ExactLearner(SumLearner):
             blocking_terms = np.zeros_like(aliased)
         else:
             blocking_terms = aliased
-        if self._goodness_size:
-            updates["model.goodness"] = sums.goodness
+        updates["model.goodness"] = sums.goodness
 
         # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation:
         # the information weights each row by its fitted variance, which tends to 0 if the row is predicted perfectly.

@@ -33,15 +33,14 @@ _TAIL_LIMITS = (0.002, 0.1)  # limits on the share of the rows that lies beyond 
 class StatisticsLearner(HistogramLearner):
     """Counts rows in about ten equal bins of every numeric column.
 
-    With `table.method = 2`, the number of bins depends on the noise, and the fullest bins are split. With
-    `table.baseline` (a table of baseline characteristics), the study also measures means: a row adds each of its
-    numeric values, clipped and scaled to −1…1.
+    The number of bins depends on the noise, and the fullest bins are split. With `table.baseline` (a table of baseline
+    characteristics), the study also measures means: a row adds each of its numeric values, clipped and scaled to −1…1.
     """
 
     adds_up = True  # a large table can be summed block by block
 
     def __init__(self, study: StudyParameters) -> None:
-        # Method 1 counts only equal bins. Later methods split the fullest bins, and so need more edges.
+        # The stored models of the retired method 1 have only equal bins.
         super().__init__(study, most_edges=EQUAL_EDGES if study.table.method == 1 else _MAX_EDGES)
         without_range = {name: column for name, column in self._numeric.items() if column.range is None}
         self._ranges = RangeFinder(study, without_range, _RANGE_SHARE)
@@ -163,10 +162,10 @@ class StatisticsLearner(HistogramLearner):
     def _choose_edges(self, state: State) -> State:
         """Return the tensors with the bin edges for the last round's histograms.
 
-        From method 2 on, results show equal bins, but the fullest bins are split for counting, to sharpen quantiles.
+        Results show equal bins, but the fullest bins are split for counting, to sharpen quantiles.
         """
         learned = self._ranges.distributions(state)
-        if self.study.table.method == 1:
+        if self.study.table.method == 1:  # the shapes against which a stored model is checked
             return {"statistics.edges": self._stack_edges([self._equal_bins(name, learned) for name in self._numeric])}
 
         target_bin_count = self._choose_bin_count(learned)

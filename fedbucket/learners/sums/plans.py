@@ -10,10 +10,8 @@ from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.protocol.errors import SettingsError
-from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FedAvg, FederationSettings, MetricsSettings, StopSettings, TrainSettings
 from fedbucket.protocol.settings.federation import DEFAULT_LEARNING_RATE
-from fedbucket.protocol.settings.tables.models import NEWEST_METHOD, NEWEST_SOLVER
 from fedbucket.wording import series
 
 if TYPE_CHECKING:
@@ -75,27 +73,6 @@ def _warn_of_unused_training(settings: FederationSettings) -> list[str]:
         return []
     names = series([f"train.{name}" for name in changed_settings])
     return [f"Each site's script does its own training, and ignores {names}. Set that in the scripts instead."]
-
-
-def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
-    """Warn if a new study would use a superseded method. That happens if [table] omits the newer settings."""
-    table = settings.table
-    if table is None or not settings.uses_sums:
-        return []
-    is_evaluated = table.holds_out_rows and not table.entry.is_report  # a report, such as statistics, fits no model
-    # Each key is a line of TOML that the warning may ask the user to add.
-    is_needed_by_line = {
-        "version = 2": table.version == 1,
-        f"method = {NEWEST_METHOD}": table.method < NEWEST_METHOD,
-        'holdout = "secret"': is_evaluated and table.holdout != "secret",
-    }
-    if table.has_solver_choice and settings.uses_dp:
-        is_needed_by_line[f"solver = {NEWEST_SOLVER}"] = table.solver < NEWEST_SOLVER
-    lines = [line for line, is_needed in is_needed_by_line.items() if is_needed]
-    if not lines:
-        return []
-    remedy = f"For a new study, set {series(lines)} in [table]."
-    return [Notice("superseded-method", "This study uses a superseded method.", remedy=remedy)]
 
 
 def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FedAdaptive, FederationSettings
-from fedbucket.protocol.settings.self_tuning import DEFAULT_RATE, has_current_tuning
+from fedbucket.protocol.settings.self_tuning import DEFAULT_RATE
 from fedbucket.protocol.tuning_record import read_tensor_rates
 from fedbucket.wording import join_first_few
 
@@ -72,7 +72,7 @@ def warn_of_erasing_rate(settings: FederationSettings, trained: Weights) -> list
     strategy = settings.strategy
     if not isinstance(strategy, FedAdaptive) or strategy.learning_rate != DEFAULT_RATE:
         return []
-    if has_current_tuning(settings) and strategy.pretrained != ():
+    if settings.has_growing_rates and strategy.pretrained != ():
         return []
     pretrained = find_pretrained(trained)
     if not pretrained:

@@ -58,6 +58,12 @@ def require_current_methods(settings: FederationSettings) -> None:
         raise RetiredStudy(problem)
 
 
+def require_current_split(settings: FederationSettings) -> None:
+    """Raise RetiredStudy before a site's rows are split again for a retired table study. A task splits its own data."""
+    if settings.table is not None:
+        require_current_methods(settings)
+
+
 def _find_in_training(settings: FederationSettings) -> Iterator[RetiredMethod]:
     train = settings.train
     strategy = settings.strategy

@@ -55,14 +55,14 @@ def choose_first_rate(learning_rate: float, weights: int) -> float:
 
 
 def has_current_tuning(settings: "FederationSettings") -> bool:
-    """Return whether a study tunes itself by version 2."""
+    """Return whether a study tunes itself by today's method, so that a report can describe a stored one."""
     strategy = settings.strategy
     return isinstance(strategy, FedAdaptive) and strategy.self_tuning and strategy.tuning_version == TUNING_VERSION
 
 
 def can_fit_scales(settings: "FederationSettings") -> bool:
     """Return whether a study's rounds may fit a `Standardize` layer (`protocol.scales`)."""
-    if has_current_tuning(settings):
+    if settings.has_growing_rates:
         return True
     is_plain_task = not (settings.uses_dp or settings.takes_finished_weights or settings.uses_sums)
     return is_plain_task and settings.strategy.name == "fedavg"

@@ -20,7 +20,14 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.protocol import keys
-from fedbucket.protocol.errors import InvalidDocument, InvalidEvent, InvalidTensorFile, NotFound, TrainingPaused
+from fedbucket.protocol.errors import (
+    InvalidDocument,
+    InvalidEvent,
+    InvalidTensorFile,
+    NotFound,
+    RetiredStudy,
+    TrainingPaused,
+)
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.triggers.logs import context
 from fedbucket.protocol.triggers.steps import Steps
@@ -30,7 +37,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_PERMANENT_ERRORS = (InvalidDocument, InvalidEvent, InvalidTensorFile)
+_PERMANENT_ERRORS = (InvalidDocument, InvalidEvent, InvalidTensorFile, RetiredStudy)
 
 
 @dataclass(frozen=True)

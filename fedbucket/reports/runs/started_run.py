@@ -9,6 +9,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.keys import FEDERATION
 from fedbucket.protocol.public import find_settings
 from fedbucket.protocol.settings import FederationSettings, read_toml
+from fedbucket.protocol.settings.retired import require_current_methods
 from fedbucket.reports.runs.folder import RunFolder
 
 _MAX_NAME_LENGTH = 100  # characters of a folder's name; file systems allow about 255 bytes
@@ -21,6 +22,14 @@ def choose_run_path(federation: str, changes: Mapping[str, Any]) -> Path:
     if len(name) > _MAX_NAME_LENGTH:
         name = f"{name[:_MAX_NAME_LENGTH]}-{sha256(name.encode())[:16]}"
     return Path("runs") / re.sub(r"[^\w.=-]", "_", name)
+
+
+def find_run_to_resume(draft: Path, out: Path | None, changes: Mapping[str, Any] | None) -> FederationSettings | None:
+    """Return the result of `find_started_run`; raises RetiredStudy if that run has a retired method."""
+    started = find_started_run(draft, out, changes)
+    if started is not None:
+        require_current_methods(started)
+    return started
 
 
 def find_started_run(

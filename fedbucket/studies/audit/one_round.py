@@ -61,7 +61,6 @@ from fedbucket.protocol.clipping import (
 )
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.settings.self_tuning import has_current_tuning
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.audit.players import client_settings, make_audited_client
@@ -205,7 +204,7 @@ def _training_game(
     pairs = []
     for probe, clipping in product(candidates, clippings):
         pairs.append(_NeighbouringData(mechanism, client, probe, clipping, normals, uniforms))
-    if has_current_tuning(mechanism.settings):
+    if mechanism.settings.has_growing_rates:
         for probe in map(with_input_layers, candidates):
             for clipping in list_hostile_queries(probe):
                 pairs.append(_NeighbouringData(mechanism, client, probe, clipping, normals, uniforms))

@@ -10,7 +10,6 @@ from typing import Any, Literal
 
 from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.extras import require_extra
-from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.protocol.errors import FedbucketError, SettingsError, StoreError
@@ -79,7 +78,7 @@ def run_preflight(
         cache: a folder for data that are downloaded from a bucket.
         is_table_judged: whether the caller has already checked that the table fits. That check is then skipped.
     """
-    if task is None or task == BUILT_IN["statistics"]:
+    if task is None:
         return None
     if settings.entry(client.id) is None:
         return Preflight("not run", [f"{settings.name} does not list {client.id} as a site"])

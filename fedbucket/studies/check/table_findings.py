@@ -138,8 +138,6 @@ class TableFindings:
         notices = list(self.fitness.notices)
         notices += [_warn_of_duration(column) for column in self.checked.raw_durations]
         notices += self.input_notices
-        if self.checked.empty_rows:
-            notices.append(_warn_of_empty_rows(self.checked.empty_rows))
 
         incomplete_rows = 0
         if self.usable_rows is not None:
@@ -212,15 +210,6 @@ def _warn_of_duration(name: str) -> Notice:
         f"{name!r} holds durations, which this study does not read as days.",
         "From a Parquet file, they are read in the stored unit, such as nanoseconds.",
         'Export it as numbers in the agreed unit, or ask for a study with duration = "days" for this column.',
-    )
-
-
-def _warn_of_empty_rows(rows: int) -> Notice:
-    return Notice(
-        "data-doubt",
-        "This study counts lines without any value as rows.",
-        f"The file has {rows:,} of them.",
-        "Delete them, or ask for a study with table.skip_empty_lines = true.",
     )
 
 

@@ -17,6 +17,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound, SettingsError, TaskError
 from fedbucket.protocol.public import newest_model, read_settings
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.settings.retired import require_current_split
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
 
 
@@ -57,6 +58,7 @@ def evaluate_global_model(
             federation, ["this study fits no model that scores rows: `fedbucket report` shows its results"]
         )
     require_real_study(settings)
+    require_current_split(settings)
     consent.check(client, federation, settings)
     newest_round = newest_model(parent, federation)  # 0 for the initial model, and None before that
     if not newest_round or not kind.is_fitted(parent, newest_round):

@@ -19,6 +19,7 @@ from fedbucket.protocol.model_file import PERSONALIZED
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.settings.retired import require_current_split
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.weights import layout
@@ -94,6 +95,7 @@ def personalize(
         TaskError: this kind of model cannot be personalised, the task failed, or there are too few rows.
     """
     require_personalizable(settings)
+    require_current_split(settings)
     site = open_agreed_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
     personalized, runnable_model = site.personalize(global_model)
     personalized_scores = site.score(runnable_model)

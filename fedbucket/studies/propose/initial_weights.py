@@ -21,12 +21,12 @@ from fedbucket.protocol.errors import (
     RunStopped,
     SettingsError,
 )
-from fedbucket.protocol.moment_weights import PLAIN_MEAN
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.earlier_training import follow_origins, trace_origins, warn_of_earlier_training
 from fedbucket.protocol.public import BASE, read_settings
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.retired import require_current_methods
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.preparation import PreparedStudy
@@ -42,12 +42,14 @@ def continue_training(store: Store, prepared: PreparedStudy) -> tuple[PreparedSt
     Raises:
         SettingsError: the new study has another model, or one without trained weights.
         RunStopped: the earlier study has no trained final model.
+        RetiredStudy: the earlier study has a retired method.
     """
     assert prepared.derivation is not None, "only a derived study can continue"
     earlier = prepared.derivation.earlier
     settings = prepared.settings
     if earlier.uses_sums or settings.uses_sums:
         raise SettingsError("--continue", ["a model that is fitted from sums has no weights to continue: leave it out"])
+    require_current_methods(earlier)
     has_secret_holdout = earlier.table is not None and earlier.table.holdout == "secret"
     if has_secret_holdout and (earlier.uses_dp or settings.uses_dp):
         problem = "each private table study holds out other rows, so the model would be scored on its own training rows"
@@ -63,8 +65,6 @@ def continue_training(store: Store, prepared: PreparedStudy) -> tuple[PreparedSt
     weights = {name: final_weights[name] for name in layout.load(prepared.model)}
     initial_metadata = layout.layout_of(prepared.model).metadata
     metadata = add_training_plan(settings, weights, initial_metadata)
-    if PLAIN_MEAN not in initial_metadata:  # the weights now look pretrained, but the plain mean would bias them again
-        metadata.pop(PLAIN_MEAN, None)
     model = layout.dump(weights, metadata)
     origin = Origin(source="final", study=earlier.name)
     notices = warn_of_trained_weights(store, settings, origin)

@@ -7,7 +7,7 @@ figures. *Site effects* are terms of a model that belong to one site each.
 from collections.abc import Iterator
 
 from fedbucket.protocol.masking.numbers import count_honest_clients
-from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_if_masks_fail
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import REGRESSIONS
@@ -27,9 +27,6 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
     lines = [*_describe_weaker_masks(earlier, derived), *_describe_weaker_fallback(earlier, comparable, derived)]
     if earlier.guarantee is not None and comparable.guarantee is not None:
         lines += _describe_weaker_guarantee(earlier.guarantee, derived.guarantee, comparable.guarantee.epsilon)
-    # A row normally bears the privacy cost of either training or evaluation, since it is used for only one of them.
-    if can_cost_both_totals(derived) and earlier.guarantee is not None and not can_cost_both_totals(earlier):
-        lines.append("an outdated hold-out rule can make one row pay for both training and evaluation")
     if derived.metrics.share == "open" and earlier.metrics.share != "open":
         lines.append("metrics are shared without noise")
     if _reveals_sites(earlier, derived):

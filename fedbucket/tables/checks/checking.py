@@ -84,7 +84,6 @@ class Checked(Document):
         raw_durations: the columns that the file stores as durations, and for which neither the study sets a unit of
             time nor the site a conversion factor.
         has_only_empty_lines: whether the file has lines below its header, but none with a value.
-        empty_rows: the lines without any value that a statistics study without `skip_empty_lines` takes for rows.
         profiles: for each numeric or date column, a summary of its values, including those of excluded rows.
         label_readings: for each column of an SPSS or Stata file, how its labelled codes are read.
         labelled: the part of each column's counts that its labelled cells contribute.
@@ -112,7 +111,6 @@ class Checked(Document):
     unidentified: int | None = Field(None, exclude=True)
     raw_durations: tuple[str, ...] = Field((), exclude=True)
     has_only_empty_lines: bool = Field(default=False, exclude=True)
-    empty_rows: int = Field(0, exclude=True)
     profiles: dict[str, InstanceOf[NumberProfile]] = Field(default_factory=dict, exclude=True, repr=False)
     label_readings: dict[str, dict[str, InstanceOf[LabelReading]]] = Field(default_factory=dict, exclude=True)
     labelled: dict[str, CheckedColumn] = Field(default_factory=dict, exclude=True)
@@ -180,16 +178,7 @@ def check(
         persons=identifier_counts[table.person].distinct if table.person else None,
         unidentified=unidentified,
         has_only_empty_lines=table.skip_empty_lines and not counts["rows"] and any(read_raw(path, wanted)),
-        empty_rows=_count_empty_rows(path, table, counts["rows"], counts["columns"]),
     )
-
-
-def _count_empty_rows(path: str | Path, table: Table, rows: int, columns: Mapping[str, CheckedColumn]) -> int:
-    keeps_empty_rows = table.version > 1 and not table.skip_empty_lines and table.outcome is None
-    if not keeps_empty_rows or not all(column.missing for column in columns.values()):
-        return 0
-    blocks = read_raw(path, [table.target], skip_empty=True)
-    return rows - sum(len(block.columns[table.target]) for block in blocks)
 
 
 class _CellCounts:

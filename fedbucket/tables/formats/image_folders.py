@@ -6,7 +6,6 @@ from pathlib import Path
 
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.file_names import is_system_file
-from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable
 
@@ -66,16 +65,6 @@ def find_manifest(folder: Path) -> Path | None:
         if (folder / name).is_file():
             return folder / name
     return None
-
-
-def without_classes(paths: Sequence[str], classes: Sequence[str]) -> list[str]:
-    """Strip the class folder from each path, so that an image keeps its identity when it moves to another class."""
-    class_keys = set(map(level_key, classes))
-    shortened = []
-    for path in paths:
-        top_folder, _, rest = path.partition("/")
-        shortened.append(rest if level_key(top_folder) in class_keys else path)
-    return shortened
 
 
 def open_image_folder(folder: Path) -> RawTable:

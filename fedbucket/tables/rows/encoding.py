@@ -8,8 +8,8 @@ The module also selects the rows that a study uses, and `Splitter` decides which
 batch of consecutive rows, stored by column. Its cells are plain text for `[table] version = 1`, and `ParsedCells` for
 version 2. A *level* is one of a category's listed values. An *encoder* is a pretrained model for texts or images.
 
-In version 2, `table.holdout` names the rule for the split. New studies use "secret", a hash with the site's own key.
-The older rules, "divided" and "inputs", use no key.
+In version 2, `table.holdout` names the rule for the split. Models that are fitted from sums use "secret", a hash with
+the site's own key. PyTorch models use "divided", which has no key.
 
 Users' copies of the built-in table task import `read_rows`, `encoded_width` and `range_ends`, so these names must stay.
 """
@@ -25,11 +25,11 @@ from zlib import crc32
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.protocol.errors import LimitExceeded
+from fedbucket.protocol.errors import LimitExceeded, RetiredStudy
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
+from fedbucket.protocol.settings.retired import LAST_RELEASE
 from fedbucket.tables.formats.cells import cell_to_day, cell_to_level, cell_to_number
 from fedbucket.tables.formats.contents import digest_contents
-from fedbucket.tables.formats.image_folders import without_classes
 from fedbucket.tables.formats.limits import MAX_CONTENT, MAX_VALUES
 from fedbucket.tables.formats.raw import RawColumn
 from fedbucket.tables.formats.reading import Block
@@ -39,7 +39,6 @@ from fedbucket.tables.rows.holdout import (
     UInt64s,
     encode_rows,
     held_out_by_key,
-    held_out_inputs,
     held_out_persons,
     held_out_rows,
     text_code,
@@ -144,7 +143,7 @@ class Splitter:
 
     Args:
         source: the table's path, to which its image paths are relative.
-        holdout_key: the key for the rule "secret". Leave it out only under an older rule, or if the split is not used.
+        holdout_key: the key for the rule "secret". Leave it out only under "divided", or if the split is not used.
     """
 
     def __init__(self, table: Table, source: str | Path = "", holdout_key: bytes = b"") -> None:
@@ -216,19 +215,9 @@ class Splitter:
             return np.concatenate(self._held_out)
         if self._table.person is None and self._table.encoder is None:
             return hold_out_by_content(self._table, self.parsed(), self.text_codes(), self._holdout_key)
-        if self._table.holdout == "secret":
-            return self._hold_out_by_key(self._holdout_key)
-        if self._table.person is not None:
+        if self._table.person is not None and self._table.holdout != "secret":
             return held_out_persons(list(self._person_indices))[self.persons()]
-        # What remains is a table with an encoder, under one of the older, unkeyed rules. Each text or image path is
-        # treated like a person's identifier, so that all rows that share it fall on the same side of the split.
-        encoder = self._table.encoder
-        assert encoder is not None, "a table with neither persons nor an encoder was handled above"
-        cells = self.parsed()[encoder.column].tolist()
-        if encoder.reads == "image":
-            # Strip the class folder, so that an image stays on its side of the split if its label is corrected.
-            cells = without_classes(cells, self._table.classes)
-        return held_out_persons(cells)
+        return self._hold_out_by_key(self._holdout_key)
 
     def text_codes(self) -> dict[str, Floats]:
         """Return each categorical column's cells as hashes (`text_code`). They are empty if the table has persons."""
@@ -269,9 +258,9 @@ def hold_out_by_content(
     """
     if table.holdout == "secret":
         return held_out_by_key(encode_rows([*parsed.values(), *codes.values()], indices), key)
-    hashed = {**parsed, **codes}  # the older rules hash a category's text, instead of its level's index
     if table.holdout == "inputs":
-        return held_out_inputs([hashed[name] for name in table.features])
+        raise RetiredStudy(f'table.holdout = "inputs" is retired: only fedbucket {LAST_RELEASE} can split rows by it')
+    hashed = {**parsed, **codes}  # a category's text is hashed, instead of its level's index
     # The rule "divided". It uses the level indices only to tell which rows are identical, and does not hash them.
     return held_out_rows(list(hashed.values()), levels=[parsed[name] for name in codes], indices=indices)
 

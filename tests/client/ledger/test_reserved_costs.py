@@ -22,7 +22,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import BudgetExceeded, LedgerError
 from fedbucket.protocol.settings import Budget
-from tests.support.data.tables import PRIVACY, table_settings
+from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
 from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 
@@ -35,6 +35,7 @@ def epsilon_of(share):
 
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=epsilon_of(1.0001), delta=DELTA)
 LARGE_BUDGET = BUDGET.model_copy(update={"epsilon": 50.0})
+OUTDATED = schema(PATIENTS, holdout="divided")
 STUDY_COST = get_sigma_gaussian(4.0, DELTA) ** -2  # of `PRIVACY`
 
 
@@ -278,7 +279,7 @@ def test_shortfall_counts_the_affordable_rounds(ledger, affordable):
 
 
 def test_outdated_holdout_rule_needs_both_totals(ledger):
-    settings = table_settings()
+    settings = table_settings(table=OUTDATED)
     client = client_settings("a", settings)
     genesis = ledger.chain().genesis
     assert forecast("a", settings, genesis, [], DELTA)["epsilon_with_all_rounds"] == pytest.approx(4.0)
@@ -289,7 +290,9 @@ def test_outdated_holdout_rule_needs_both_totals(ledger):
 
 @pytest.mark.parametrize("unpaid", [1, 6])
 def test_consortium_forecasts_both_totals_under_an_outdated_holdout_rule(ledger, unpaid):
-    settings = table_settings(name="cardio.old", study={"purpose": "A test.", "members_sha256": "0" * 64})
+    settings = table_settings(
+        name="cardio.old", table=OUTDATED, study={"purpose": "A test.", "members_sha256": "0" * 64}
+    )
     spendings = [spending_of(mechanism_of(settings, "a", round_), round_) for round_ in range(settings.total_rounds)]
     for spending in spendings[:-unpaid]:
         ledger.charge(LARGE_BUDGET, replace(spending, held_out=False))

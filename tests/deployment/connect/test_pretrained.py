@@ -14,7 +14,7 @@ from fedbucket.learners.tasks.tensor_roles import count_noised_weights
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.start import given_model, list_start_warnings
+from fedbucket.studies.propose.start import given_model
 from tests.support.federations.connected import EXAMPLES
 from tests.support.federations.tuned import tuned_settings
 
@@ -54,9 +54,8 @@ def test_pretrained_tensors_take_small_uncentred_steps(tmp_path, capsys):
 
 def test_a_task_is_judged_when_its_first_model_is_built():
     task = task_of({"model": build_pretrained, "data": lambda *_: None}, version="")
-    model = initial_model(task, tuned_settings(strategy={"tuning_version": 2}))
+    model = initial_model(task, tuned_settings())
     assert read_plan(model, "rates")["pretrained"] == list(TRAINED)
-    assert layout.layout_of(initial_model(task, tuned_settings())).metadata.keys() == {"federation", "round"}
 
 
 def test_an_explicit_rate_holds_for_all_tensors(tmp_path):
@@ -72,11 +71,6 @@ def test_choosing_the_usual_rate_gets_a_warning(tmp_path, capsys):
 def test_a_fixed_rate_is_small_too(tmp_path):
     settings, _ = plan(tmp_path, build_pretrained(), self_tuning=False)
     assert settings.strategy.learning_rate == pytest.approx(0.00075, rel=0.05)
-
-
-def test_the_earlier_method_warns_of_its_rate(tmp_path):
-    notices = list_start_warnings(*plan(tmp_path, build_pretrained(), {"strategy.tuning_version": 1}))
-    assert any("can erase" in notice.line for notice in notices)
 
 
 def test_an_unknown_name_is_refused(tmp_path):

@@ -50,7 +50,7 @@ def test_a_sparse_column_is_located(filler, present, scale):
 
 def test_noise_is_not_taken_for_a_range():
     assert max(list_sizes(np.nan, 20), default=0) < 1e7
-    assert max(list_sizes(np.nan, 20, range_method=1)) > 1e10  # a started study keeps its method
+    assert max(list_sizes(np.nan, 20, range_method=1)) > 1e10  # without the search
 
 
 @pytest.fixture(scope="module")

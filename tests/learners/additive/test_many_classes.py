@@ -10,7 +10,7 @@ from fedbucket.learners.additive.evaluation import list_warnings
 from tests.support.data.tables import NUMERIC, columns_of, fit, table_of
 
 
-def fit_clusters(classes, decay, solver=2):
+def fit_clusters(classes, decay):
     """Return the private model's log loss, the log loss of a non-private multinomial regression, and the warnings.
 
     With `decay` = 1 the classes are equally frequent. A smaller value makes each class rarer than the previous class.
@@ -21,7 +21,7 @@ def fit_clusters(classes, decay, solver=2):
     centres = generator.uniform(-5, 5, (classes, 2))
     points = centres[labels] + generator.normal(0, 0.45, (6000, 2))
     rows = columns_of(length=points[:, 0], mass=points[:, 1], y=labels)
-    table = table_of({"length": NUMERIC, "mass": NUMERIC}, classes, method=2, solver=solver)
+    table = table_of({"length": NUMERIC, "mass": NUMERIC}, classes)
     model, state = fit(table, rows, clients=1)
     regression = LogisticRegression(solver="newton-cholesky")
     regression.fit(points[:2000], labels[:2000])
@@ -39,12 +39,6 @@ def test_the_fit_converges(classes, decay):
     loss, reference, warnings = fit_clusters(classes, decay)
     assert loss < 1.2 * reference + 0.03
     assert warnings == ""
-
-
-def test_old_solver_is_kept_and_suggests_the_new_one():
-    loss, reference, warnings = fit_clusters(16, 0.75, solver=1)
-    assert loss > 1.5 * reference
-    assert "solver = 2" in warnings
 
 
 @pytest.mark.lengthy

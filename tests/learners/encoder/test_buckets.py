@@ -111,9 +111,9 @@ def function(tmp_path, encoders, bucket):
     return CloudFunction(tmp_path, encoders["image"], bucket)
 
 
-@pytest.mark.parametrize("kind", ["secret", "divided", "persons"])
+@pytest.mark.parametrize("kind", ["secret", "persons"])
 def test_cold_instances_resume_and_download_each_image_once(function, downloads, kind):
-    """`kind` selects how images are held out: by the default rule "secret", by the rule "divided", or by patient."""
+    """`kind` selects how images are held out: by their content, or by patient."""
     if kind == "persons":
         rows = []
         for number, path in enumerate(function.paths):
@@ -122,7 +122,7 @@ def test_cold_instances_resume_and_download_each_image_once(function, downloads,
             rows.append(f"./{path},{label},{patient}")
         manifest = "\n".join(["image,class,patient", *rows, "gone.png,red,P0"])
         function.bucket.create(f"{function.prefix}manifest.csv", manifest.encode())
-    changes = {"divided": {"holdout": "divided"}, "persons": {"person": "patient"}}
+    changes = {"persons": {"person": "patient"}}
     function.change_table(**changes.get(kind, {}))
     for download_count in (25, 50):
         with pytest.raises(TrainingPaused):

@@ -153,18 +153,6 @@ def test_a_renamed_and_relabelled_image_stays_in_its_set(encoders, tmp_path):
     assert read_held_out() == before
 
 
-def test_divided_holdout_ignores_the_label(encoders, tmp_path):
-    table = Function(tmp_path, encoders["image"]).settings.table.model_copy(update={"holdout": "divided"})
-    held_out = read_split(tmp_path / "north", table).held_out.values["image"]
-    # Every class's folder has the same file names, so the same names must be held out in each.
-    names = []
-    for label in table.classes:
-        class_paths = [path for path in held_out if path.startswith(label)]
-        names.append({path.removeprefix(f"{label}/") for path in class_paths})
-    assert 0 < len(names[0]) < 20
-    assert names[0] == names[1] == names[2]
-
-
 def test_erased_or_damaged_image_affects_no_other(encoders, tmp_path):
     function = Function(tmp_path, encoders["image"])
     moves = []

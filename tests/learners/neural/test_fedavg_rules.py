@@ -72,17 +72,17 @@ def test_a_small_site_takes_its_planned_steps_at_its_rate():
     np.testing.assert_allclose(learned.moment_weights[place], 1024 * second_moment.sqrt(), rtol=1e-3)
 
 
-@pytest.mark.parametrize(("rows", "version", "steps"), [(40, 2, 10), (31, 2, 10), (12, 2, 10), (31, 1, 3)])
-def test_missing_and_dropped_rows_do_not_shorten_the_plan(monkeypatch, rows, version, steps):
+@pytest.mark.parametrize("rows", [40, 31, 12])
+def test_missing_and_dropped_rows_do_not_shorten_the_plan(monkeypatch, rows):
     taken = []
     monkeypatch.setattr("fedbucket.learners.neural.training.LocalOptimizer.step", lambda _: taken.append(1))
-    train_round(build_normalised, draw(rows), study({"fedavg_version": version}))
-    assert len(taken) == steps
+    train_round(build_normalised, draw(rows), study())
+    assert len(taken) == 10
 
 
-@pytest.mark.parametrize(("version", "round_", "is_fixed"), [(2, 5, False), (2, 6, True), (2, 7, True), (1, 7, False)])
-def test_batch_statistics_are_fixed_in_the_last_quarter(version, round_, is_fixed):
-    model, learned = train_round(build_normalised, draw(40), study({"fedavg_version": version}), round_)
+@pytest.mark.parametrize(("round_", "is_fixed"), [(5, False), (6, True), (7, True)])
+def test_batch_statistics_are_fixed_in_the_last_quarter(round_, is_fixed):
+    model, learned = train_round(build_normalised, draw(40), study(), round_)
     before = layout.load(model)
     assert np.array_equal(learned.weights["1.running_mean"], before["1.running_mean"]) == is_fixed
     assert not np.array_equal(learned.weights["1.weight"], before["1.weight"])
@@ -124,21 +124,20 @@ class NextWord(nn.Module):
 
 
 @pytest.mark.parametrize(
-    ("tying", "version", "plain"),
+    ("tying", "plain"),
     [
-        ("none", 2, {"table.weight", "other.weight"}),
-        ("bag", 2, {"table.weight", "other.weight"}),
-        ("sparse", 2, {"table.weight", "other.weight"}),
-        ("tables", 2, {"table.weight", "other.weight"}),
-        ("layer", 2, {"other.weight"}),
-        ("forward", 2, {"other.weight"}),
-        ("none", 1, set()),
+        ("none", {"table.weight", "other.weight"}),
+        ("bag", {"table.weight", "other.weight"}),
+        ("sparse", {"table.weight", "other.weight"}),
+        ("tables", {"table.weight", "other.weight"}),
+        ("layer", {"other.weight"}),
+        ("forward", {"other.weight"}),
     ],
 )
-def test_only_a_lookup_table_keeps_the_plain_mean(tying, version, plain):
+def test_only_a_lookup_table_keeps_the_plain_mean(tying, plain):
     words = torch.arange(40) % 6
     rows = words[:, None], (words + 1) % 6
-    model, learned = train_round(lambda: NextWord(tying), rows, study({"fedavg_version": version}))
+    model, learned = train_round(lambda: NextWord(tying), rows, study())
     places = locate_tensors(layout.layout_of(model))
     assert {name for name, place in places.items() if (learned.moment_weights[place] == 1).all()} == plain
 

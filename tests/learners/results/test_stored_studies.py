@@ -168,7 +168,7 @@ def test_the_live_page_of_a_statistics_study_has_its_table(unpack):
 
 
 def test_an_unfinished_study_has_no_answer_and_exports_no_document(unpack):
-    folder = unpack("glm", state="unfinished")
+    folder = unpack("glm", commit="0bbc65ba9", state="unfinished")
     assert read_recorded_run(folder).result.answer is None
     refused = run("export", folder, "--to", "docx")
     assert refused.exit_code == 1

@@ -91,23 +91,19 @@ def skewed_rows(count, generator):
 
 @pytest.mark.sampled
 @pytest.mark.lengthy
-@pytest.mark.parametrize("method", [1, 2])
 @pytest.mark.parametrize(
     ("row_count", "epsilon", "min_released_share"), [(300, 1.0, 0.0), (300, 4.0, 0.4), (2400, 4.0, 0.9)]
 )
-def test_intervals_cover_skewed_columns(row_count, epsilon, min_released_share, method):
+def test_intervals_cover_skewed_columns(row_count, epsilon, min_released_share):
     rows = skewed_rows(row_count, np.random.default_rng(1))
-    table = schema({name: NUMERIC for name in rows.values if name != "y"}, method=method)
+    table = schema({name: NUMERIC for name in rows.values if name != "y"})
     settings = table_settings(privacy=PRIVACY | {"epsilon": epsilon}, table=table)
     summaries = summarise_trials(list(tabulate_repeatedly(settings, rows, runs=30, seed=0)))
-    for kind, summary in summaries.items():
-        # The true mean is unclipped. Among 300 rows, one has half of all gains, which the bins of method 1 miss.
-        min_coverage = 0.88 if (kind, row_count, method) == ("mean", 300, 1) else 0.9
+    for summary in summaries.values():
         if summary["figures"] >= 30:  # enough to estimate the coverage
-            assert summary["coverage"] >= min_coverage, summaries
-    # "given" is the share of figures that were released. Method 1 may withhold them all.
-    min_given = min_released_share if method == 2 else 0
-    assert min(summary["given"] for summary in summaries.values()) >= min_given, summaries
+            assert summary["coverage"] >= 0.9, summaries
+    # "given" is the share of figures that were released.
+    assert min(summary["given"] for summary in summaries.values()) >= min_released_share, summaries
 
 
 @pytest.mark.parametrize("edges", [[1e-3, 2e-3, 3e-3], [8.0, 9.0, 10.0], [0.0, 1e6, 2e6]])
@@ -142,9 +138,9 @@ def test_empty_learned_level_has_no_mean_and_no_name():
 
 
 def test_plan_is_unchanged_without_a_baseline_section():
-    """The plan is a single round of histograms, with 57 sums and the whole privacy budget."""
+    """The plan is a single round of histograms, with 137 sums and the whole privacy budget."""
     learner = study_of(RANGED).learner
-    assert [(planned.size, planned.share) for planned in learner.plan] == [(57, 1.0)]
+    assert [(planned.size, planned.share) for planned in learner.plan] == [(137, 1.0)]
     assert "statistics.groups" not in learner.initial_state()
 
 

@@ -1,7 +1,5 @@
 """Private statistics of a column that is mostly 0 have the size of its values, or are withheld."""
 
-import re
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -10,7 +8,6 @@ import fedbucket
 from fedbucket.learners.statistics.estimates import apply_private_ranges, plan_statistics_study
 from fedbucket.learners.statistics.summaries import BinnedColumn
 from fedbucket.learners.sums.learner import run_in_memory
-from fedbucket.local.statistics import count, describe
 from fedbucket.reports.runs.folder import read_folder
 from fedbucket.tables.rows.columns import read_split
 from tests.support.learners.table_studies import cli
@@ -34,20 +31,6 @@ def draft(folder, model):
     ROWS.to_csv(folder / "loans.csv", index=False)
     cli("new", folder / "study", "--sites", 3, "--target", "late", "--model", model, "--from", folder / "loans.csv")
     return folder / "study/federation.toml"
-
-
-@pytest.mark.lengthy
-def test_only_new_statistics_take_the_newest_range_method(tmp_path):
-    federation = draft(tmp_path, "glm")
-    federation.write_text(federation.read_text().replace("range_method = 2", "range_method = 1"))  # an earlier draft
-    folder = read_folder(federation)
-    earlier = plan_statistics_study(folder.settings, 1.0, inherits_range_method=True).settings
-    count(folder, tmp_path / "earlier", earlier, None)
-    assert earlier.table.range_method == 1
-    assert describe(federation, 1.0, tmp_path / "earlier", None).folder.name == earlier.name
-    new = describe(federation, 1.0, tmp_path / "new", None)
-    assert new.recorded.summary["settings"]["table"]["range_method"] == 2
-    assert not re.search(r"±\de-1\d", new.page.read_text())
 
 
 @pytest.mark.lengthy

@@ -25,8 +25,6 @@ TABLES = {
     "statistics with means": table_of(INPUTS, model="statistics", baseline={}),
     "statistics by group": table_of(INPUTS, model="statistics", baseline={"by": "ward"}),
 }
-TABLES |= {f"{name}, method 2": table.model_copy(update={"method": 2}) for name, table in TABLES.items()}
-TABLES["multiclass, solver 2"] = table_of(INPUTS, classes=4, method=2, solver=2)
 TABLES["log link"] = table_of(INPUTS, classes=0, method=2, link="log")
 TABLES["exposure"] = table_of(INPUTS, classes=0, method=2, link="log", exposure_column="free")
 

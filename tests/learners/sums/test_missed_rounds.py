@@ -125,11 +125,6 @@ def test_unknown_round_is_not_taken_for_a_complete_one(tmp_path, monkeypatch):
     assert fields["regression"]["cases"] is None
 
 
-def test_older_method_is_read_from_the_summaries(tmp_path):
-    study = Study(tmp_path, "survival", "curves", method=1)
-    assert str(study.result.answer).endswith(f"{NORTH_ONLY}.")
-
-
 @pytest.mark.parametrize("privacy", [PRIVACY, NO_PRIVACY], ids=["private", "exact"])
 def test_fit_without_a_site_has_its_own_rows(tmp_path, privacy):
     study = Study(tmp_path, "glm", "all", slice(None), privacy)

@@ -30,8 +30,8 @@ def test_rare_costs_with_a_range_are_covered(non_zero):
         assert figures[name]["coverage"] >= 0.9
 
 
-@pytest.mark.parametrize("table", [make_ranged_table(None), make_ranged_table(COST_RANGE, version=1)])
-def test_clipped_costs_are_withheld(table):
+def test_clipped_costs_are_withheld():
+    table = make_ranged_table(None)
     generator = np.random.default_rng(0)
     findings = run_study(table, simulate_costs(6000, 0.005, generator), 2.0, generator)
     for part in findings.values():

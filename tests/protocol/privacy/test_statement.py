@@ -75,7 +75,8 @@ def test_sampled_rounds_state_their_own_epsilon_if_masks_fail():
 @pytest.mark.parametrize(
     ("table", "expected"),
     [
-        ({}, True),
+        ({}, False),
+        ({"holdout": "divided"}, True),
         ({"holdout": "inputs"}, False),
         ({"holdout": "inputs", "method": 2}, True),
         ({"holdout": "secret", "method": 2}, False),
@@ -108,14 +109,17 @@ def test_exceptions_of_a_trained_model(sections, subjects):
 @pytest.mark.parametrize(
     ("table", "subjects"),
     [
-        ({}, ["file format", "Several rows"]),
+        ({"holdout": "divided"}, ["file format", "Several rows"]),
         (SECRET, ["Rows corrected", "file format", "Several rows"]),
         (SECRET | {"model": "encoder", "columns": {"y": LABEL}, "encoder": ENCODER}, ["Inputs", "file format", "rows"]),
         ({"holdout": "inputs"}, ["Inputs corrected", "file format", "Several rows"]),
         ({"version": 1}, ["Cells corrected", "file format", "Several rows"]),
-        ({"model": "statistics"}, ["A file that changes", "file format", "Several rows"]),
+        ({"model": "statistics", "method": 1}, ["A file that changes", "file format", "Several rows"]),
         ({"model": "statistics", "method": 2}, ["file format", "Several rows"]),
-        ({"include": {"age": {"at_least": 18}}}, ["inclusion criteria", "file format", "Several rows"]),
+        (
+            {"include": {"age": {"at_least": 18}}},
+            ["inclusion criteria", "Rows corrected", "file format", "Several rows"],
+        ),
         (
             SECRET | {"person": "id", "privacy": PRIVACY | {"unit": "person"}},
             ["Identifiers corrected", "file format", "several sites"],

@@ -64,17 +64,9 @@ def list_notice_codes(grove):
     return {notice["code"] for notice in review(grove)["notices"]} - {"new-members"}
 
 
-@pytest.mark.parametrize(
-    "sections",
-    [
-        {"privacy": PRIVACY | {"epsilon": 9.0, "delta": 1e-3}},
-        {"privacy": PRIVACY | {"epsilon": 8.0}, "table": TABLE | {"holdout": "divided"}},
-    ],
-)
-def test_the_epsilon_and_its_warning_are_those_of_the_ledger(single_member, sections):
-    # Both studies state an ε below 10, but cost the ledger more than 10. The first has a larger δ than the budget.
-    # In the second, one row can be in both the training sums and the evaluation sums.
-    single_member.start(**sections)
+def test_the_epsilon_and_its_warning_are_those_of_the_ledger(single_member):
+    # The study states an ε below 10, but costs the ledger more than 10, because it has a larger δ than the budget.
+    single_member.start(privacy=PRIVACY | {"epsilon": 9.0, "delta": 1e-3})
     screen = text(single_member.approve("alder"))
     reserved = read_json("privacy", "ledger", single_member.client_toml)["epsilon_with_reservations"]
     statement = re.search(r"ε = (?P<epsilon>[\d.]+) per row, δ = 1e-5", screen)

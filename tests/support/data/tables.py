@@ -7,7 +7,8 @@ import numpy as np
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.masking.private_key import public_line
-from fedbucket.learners.additive.methods import choose_learner
+from fedbucket.client.started_reading import keep_started_reading
+from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
 from fedbucket.learners.sums.table_sums import TableSums
@@ -21,6 +22,7 @@ from fedbucket.studies.propose.start import first_table_model
 from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.federations.federation import Federation
 from tests.support.federations.masked import key_of
+from tests.support.settings import with_methods
 
 NUMERIC = {"kind": "numeric"}
 PRIVACY = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
@@ -38,7 +40,9 @@ def schema(inputs, classes=2, **more):
 
 
 def table_of(inputs, classes=2, **more):
-    return validate(Table, schema(inputs, classes, **more), "table")
+    """Return the table of `schema`, with the methods that a private draft gets."""
+    draft = {"table": schema(inputs, classes, **more), "privacy": PRIVACY}
+    return validate(Table, with_methods(draft)["table"], "table")
 
 
 def columns_of(**values):
@@ -70,7 +74,7 @@ def fit(table, rows, epsilon=4.0, clients=4, rounds=15, seed=0, held_out=None):
     """
     # One client's noise has the standard deviation 1/μ of Gaussian DP, and the clients' variances add up.
     noise_sd = clients**0.5 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
-    learner = choose_learner(StudyParameters(table, rounds, round(rows.weights.sum()), noise_sd))
+    learner = AdditiveLearner(StudyParameters(table, rounds, round(rows.weights.sum()), noise_sd))
     if held_out is None:
         held_out = rows.take(slice(0))  # no rows
     split = Split(rows, held_out)
@@ -106,7 +110,7 @@ def table_settings(clients="abc", rounds=3, quorum=2, masked=False, examples=800
         content["secure_aggregation"] = {"unmask_deadline": 60}
         for entry in roster:
             entry["key"] = public_line(key_of(entry["id"]))
-    return validate(FederationSettings, content | sections, "federation.toml")
+    return validate(FederationSettings, with_methods(content | sections), "federation.toml")
 
 
 class TableFederation(Federation):
@@ -131,6 +135,7 @@ class TableFederation(Federation):
             update={"task": "table", "key": "env:K" if masked else None}
         )
         settings = client.settings.model_copy(update={"agreement": (agreement,), "data": str(self.files[name])})
+        settings = keep_started_reading(settings, self.settings, client.state)  # as a deployed site does
         learn = self._sums.setdefault(name, TableSums(settings, self.files[name].parent, cache=None))
         return replace(client, settings=settings, learn=learn, open_key=lambda _: key_of(name))
 

@@ -27,7 +27,7 @@ def make_misspecified(kind, count=5000, spread=0.8, **more):
     linear_predictor = 0.7 * np.log(marker) + 0.4 * treated - 1
     values = {"marker": marker, "treated": treated}
     inputs = {"marker": NUMERIC, "treated": FLAG}
-    section = {"version": 2} | more  # version 1 of the private fit is biased for a misspecified model
+    section = {"version": 2} | more
     if kind == "survival":
         event_time = random.weibull(1.3, count) * 4 / np.exp(linear_predictor)
         censoring_time = random.uniform(1, 5, count)

@@ -76,12 +76,11 @@ def studies(draw, model):
     date = {"kind": "date", "format": draw(st.sampled_from([None, "%Y-%m-%d"]))}
     inputs = {"age": draw(numerics), "days": draw(numerics), "seen": date, "ward": WARD}
     classes = 0 if is_numeric else 2
-    # `method` and, below, `version` select a revision of the algorithm. Earlier revisions are drawn too.
-    table = schema(inputs, classes, model=model, method=draw(st.sampled_from([2, 1])), include=draw(criteria))
+    table = schema(inputs, classes, model=model, include=draw(criteria))
     if is_numeric:
         table["columns"]["y"] = NUMERIC | {"range": draw(ranges)}
-    regression = {"version": draw(st.sampled_from([3, 2, 1])), "ridge": draw(st.just(0.0) | magnitudes)}
-    if regression["version"] > 1 and draw(st.booleans()):
+    regression = {"version": draw(st.sampled_from([3, 2])), "ridge": draw(st.just(0.0) | magnitudes)}
+    if draw(st.booleans()):
         regression |= {"inputs": ["log(age)", "ward"], "interactions": [["log(age)", "ward"]]}
     grid = draw(st.lists(magnitudes, min_size=1, max_size=3, unique=True).map(sorted))
     sections = {
@@ -90,10 +89,8 @@ def studies(draw, model):
     }
     if family == "poisson":
         sections["glm"]["exposure"] = "days"
-    # A report publishes figures instead of a model. Of the reports, only statistics also exist with method 1.
-    is_method_1_statistics = model == "statistics" and table["method"] == 1
-    if MODELS[model].is_report and not is_method_1_statistics:
-        table |= {"method": 2, "per_site": draw(st.booleans())}
+    if MODELS[model].is_report:
+        table["per_site"] = draw(st.booleans())
         sections["validation"] = draw(validations(is_numeric))
     if model in sections:
         table[model] = sections[model]
@@ -103,7 +100,6 @@ def studies(draw, model):
     unit = draw(st.sampled_from(["example", "person"]))
     if unit == "person":
         table["person"] = "id"
-    table["holdout"] = draw(st.sampled_from(["secret", "inputs"]))
     privacy = PRIVACY | {"unit": unit, "epsilon": draw(st.sampled_from([4.0, 0.01, 1000.0]))}
     return {"table": table, "privacy": privacy, "rounds": 1 if MODELS[model].is_report else 8}
 

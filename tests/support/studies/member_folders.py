@@ -24,6 +24,7 @@ from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.start import first_model
 from fedbucket.ui.cli import main
+from tests.support.settings import with_methods
 
 NAME = "grove"
 ID = "1" * 64
@@ -32,7 +33,6 @@ WEIGHTS = layout.dump({"weight": np.zeros(1, np.float32)}, {})  # the initial mo
 PRIVACY = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
 TABLE = {
     "version": 2,
-    "holdout": "secret",
     "task": "classification",
     "target": "sick",
     "model": "additive",
@@ -145,7 +145,7 @@ class MemberFolders:
             "study": study_section,
             "client": [{"id": entry.id, "examples": ROWS} for entry in self.entries],
         }
-        settings = validate(FederationSettings, content | sections, "test")
+        settings = validate(FederationSettings, with_methods(content | sections), "test")
         propose(self.bucket, settings, model or first_model(task, settings))
         self.sweep("birch")  # birch's commands see only the copy of the proposal that its function makes
         return settings

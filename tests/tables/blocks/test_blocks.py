@@ -67,7 +67,7 @@ def assert_same_rows(source, table, **options):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("holdout", ["secret", "inputs", "divided"])
+@pytest.mark.parametrize("holdout", ["secret", "divided"])
 @pytest.mark.parametrize(
     ("person", "options"), [(None, {}), (None, {"own_person": "id"}), ("id", {}), ("id", {"per_person": True})]
 )

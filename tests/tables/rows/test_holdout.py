@@ -46,7 +46,7 @@ def test_one_more_row_in_any_place_adds_one_row_to_one_set(generator, monkeypatc
 
 
 def test_all_readers_agree_on_the_split(tmp_path, generator):
-    table = table_of(PATIENTS)
+    table = table_of(PATIENTS, model="mlp")
     file = write_csv(tmp_path / "rows.csv", table, patients(500, generator))
     # The split must also be the same under a schema with other ranges, other levels and another model.
     ranged = {"kind": "numeric", "range": [0, 1]}

@@ -123,20 +123,6 @@ def test_a_warning_prints_once_in_both_commands(options, warning):
     assert start("--task", "table").count(warning) == 1
 
 
-@pytest.mark.parametrize("omitted_lines", [[], ['holdout = "secret"'], ["method = 2", 'holdout = "secret"']])
-def test_omitted_setting_warns_of_a_superseded_method(omitted_lines):
-    run("new", "study", "--from", *write_sites("ab"))
-    file = Path("study/federation.toml")
-    for line in omitted_lines:
-        file.write_text(file.read_text().replace(f"\n{line}\n", "\n"))
-    output = " ".join(start("--task", "table").split())
-    _, _, warnings = output.partition("superseded method")
-    for line in omitted_lines:
-        assert line in warnings
-    if not omitted_lines:
-        assert not warnings
-
-
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("mechanism", "warning"),

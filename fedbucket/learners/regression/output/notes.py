@@ -47,7 +47,7 @@ _UNPENALISED_SITES = Notice(
     "narrow-intervals",
     "The intervals may be too narrow.",
     "The noise hides the effects of several sites, and this study's method lets such effects distort the others.",
-    "Repeat the study with site_penalty = true, which needs fedbucket 0.11.0 at every party.",
+    "Run a new study, which gets today's method.",
 )
 _MANY_HIDDEN_SITES = 3
 _DISPERSION_THRESHOLD = 1.2  # at this dispersion, standard errors are about 10 % too small

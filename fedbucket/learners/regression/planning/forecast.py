@@ -8,7 +8,6 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
-from fedbucket.learners.prediction.coefficients import WEIGHTED_ROWS
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.private_fit.caps import LARGEST_NOISE, expected_error
 from fedbucket.learners.regression.private_fit.clipped import fit_share
@@ -109,10 +108,9 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     study = study_of(settings)
     table = study.table
     is_exact = not study.noise_sd
-    if is_exact or table.has_only_curves:
+    is_retired = table.regression.version == 1
+    if is_exact or is_retired or table.has_only_curves:
         return Forecast()
-    if table.regression.version == 1:
-        return Forecast(notices=(WEIGHTED_ROWS,))  # the first version of the method has no forecast of its width
     notices = [IGNORED_TAIL] if ignores_tail(table) else []
     if settings.rounds < PRIVATE_ROUNDS:
         warning = f"With fewer than {PRIVATE_ROUNDS} rounds, intervals are wider and more often withheld."

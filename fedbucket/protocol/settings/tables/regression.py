@@ -55,13 +55,13 @@ class Regression(Document):
     In a draft, "auto" stands for whichever clients the study will have: see `resolve_site_effects`.
     """
     site_penalty: bool = Field(default=False, exclude_if=lambda is_penalised: not is_penalised)
-    """Whether a private fit keeps the effects of small sites from running away. False is kept for started studies."""
+    """Whether a private fit keeps the effects of small sites from running away. False is retired."""
     site_level: tuple[Text, ...] = Field((), exclude_if=lambda names: not names)
     """The columns that vary only between sites, such as a cluster trial's arm. Their terms get no interval."""
     nearly_site_level: tuple[Text, ...] = Field((), exclude_if=lambda names: not names)
     """The columns that vary mainly between sites. Their terms get an interval only if the model adjusts for site."""
     prior: Literal["normal", "cauchy"] = Field("normal", exclude_if=lambda prior: prior == "normal")
-    """The prior by which a private fit shrinks a slope without an interval. "normal" is kept for started studies."""
+    """The prior by which a private fit shrinks a slope without an interval."""
     robust: bool = Field(default=False, exclude_if=lambda robust: not robust)
     """Whether an exact fit has sandwich standard errors. A private fit always has them."""
     ridge: Ridge = 0.0

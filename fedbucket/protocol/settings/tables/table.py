@@ -58,11 +58,11 @@ class Table(ModelSections):
     holdout: Literal["divided", "inputs", "secret"] = Field("divided", exclude_if=lambda rule: rule == "divided")
     """The rule by which version 2 holds out rows (`tables.rows.holdout`).
 
-    New studies use "secret", which decides by a hash with each site's own key. The other two rules exist only so that
-    studies that have already started can finish.
+    Models that are fitted from sums use "secret", which decides by a hash with each site's own key. PyTorch models use
+    "divided". "inputs" is retired.
     """
     skip_empty_lines: bool = Field(default=False, exclude_if=lambda skips: not skips)
-    """Whether a line without any value is no row. Studies that started without this setting count such lines."""
+    """Whether a line without any value is no row. False is retired for sums."""
     made_up: bool = Field(default=False, exclude_if=lambda is_made_up: not is_made_up)
     """Whether the study is a rehearsal, which reads only made-up rows. A local run sets it if a site has such rows."""
     task: Literal["classification", "regression"]
@@ -85,14 +85,11 @@ class Table(ModelSections):
     event_first: bool = Field(default=False, exclude_if=lambda event_first: not event_first)
     """Whether predictions list two classes in the reverse order of their levels. The fit does not read it."""
     solver: Literal[1, 2] = Field(1, exclude_if=lambda solver: solver == 1)
-    """How the private additive model fits three classes or more. Solver 1 can diverge, and is kept for started
-    studies."""
+    """How the private additive model fits three classes or more. Solver 1 can diverge, and is retired."""
     range_method: Literal[1, 2] = Field(1, exclude_if=lambda method: method == 1)
-    """How a private study learns ranges. Method 1 can miss the size of a column that is mostly 0 or missing, and is
-    kept for started studies."""
+    """How a private study learns ranges. Method 1 can miss the size of a column that is mostly 0 or missing."""
     rescale: bool = Field(default=False, exclude_if=lambda rescales: not rescales)
-    """Whether a private additive model of two classes is rescaled if its evaluation shows that its risks are too flat.
-    Studies that started without this setting only warn."""
+    """Retired: whether a private additive model of two classes was rescaled if its risks were too flat."""
     person: Text | None = Field(None, exclude_if=absent_unless_used)
     """The column that identifies a person. It is never an input, a person is held out as a whole, and rows without it
     are left out. With privacy.unit = "person", ε holds for all rows of a person together."""

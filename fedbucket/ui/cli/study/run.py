@@ -16,7 +16,7 @@ from fedbucket.reports.content.compared import compare
 from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.runs.folder import RunFolder, read_folder, read_folder_settings
 from fedbucket.reports.runs.lookup import read_recorded_run
-from fedbucket.reports.runs.started_run import find_started_run
+from fedbucket.reports.runs.started_run import find_run_to_resume
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.ui.cli.changes import parse_change
 from fedbucket.ui.cli.output.compare import format_comparison
@@ -93,7 +93,7 @@ def command(
     error_handler = plain_errors(after=_CANNOT_RESUME) if simulate else plain_errors()
     with error_handler, show_reading(progress_stream):
         changes = _parse_changes(changed, rounds)
-        started = find_started_run(federation, out, changes)
+        started = find_run_to_resume(federation, out, changes)
         require_extra(read_folder(federation, changes, started).kind.run_extra)
         from fedbucket.local.progress import log_above_progress_line  # lazy: keeps --help fast
         from fedbucket.local.run import run_federation

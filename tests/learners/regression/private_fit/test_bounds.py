@@ -12,7 +12,6 @@ import pytest
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.private_fit.clipped_sums import _Rows
 from fedbucket.learners.sums.learner import StudyParameters, Total
-from fedbucket.learners.superseded.weighted_sums import PrivateSums
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Columns, Split, person_weights
 from tests.support.data.tables import NUMERIC, table_of
@@ -26,7 +25,7 @@ HUGE = 1.7e308  # nearly the largest float
 
 
 INPUTS_WITH_TIME = INPUTS | {"years": NUMERIC}
-TABLES = {
+MODELS = {
     "binomial": table_of(INPUTS, model="glm", glm={"family": "binomial"} | INTERACTIONS),
     "gaussian": with_target_range(table_of(INPUTS, classes=0, model="glm", glm={"family": "gaussian"}), 10, 90),
     "poisson": with_target_range(
@@ -36,8 +35,8 @@ TABLES = {
 }
 
 
-TABLES |= {f"{name} 2": with_regression_changes(table, version=2) for name, table in TABLES.items()}
-TABLES |= {f"{name} 3": with_regression_changes(TABLES[name], version=3) for name in ("gaussian", "poisson")}
+TABLES = {f"{name} 2": with_regression_changes(table, version=2) for name, table in MODELS.items()}
+TABLES |= {f"{name} 3": with_regression_changes(MODELS[name], version=3) for name in ("gaussian", "poisson")}
 TABLES["logarithms"] = with_regression_changes(
     TABLES["binomial 2"], inputs=("log(free)", "log(gaps)", "gaps", "ward"), interactions=(), site_effects=("a", "b")
 )
@@ -55,14 +54,6 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
     moves = measure_sensitivities(learner_of(name), probes)
     assert (moves <= 1).all(), moves
     assert np.median(moves) > 0.5, "the probes come close to the bound, so the test could see a breach"
-
-
-@pytest.mark.lengthy
-@pytest.mark.parametrize("name", ["binomial", "gaussian", "poisson"])
-def test_search_detects_weights_that_ignore_the_response(name, monkeypatch):
-    # Plant a bug: the bound on the residuals is far too small, so the rows are not scaled down enough.
-    monkeypatch.setattr(PrivateSums, "largest_residual", lambda _, mean: np.full(len(mean), 0.01))
-    assert measure_sensitivities(learner_of(name), probes=6).max() > 1.2
 
 
 @pytest.mark.lengthy
@@ -94,13 +85,13 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("version", [1, 2, 3])
+@pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize(
     "table",
     [
-        *(with_regression_changes(TABLES["survival"], grid=grid) for grid in [(1e-300,), (TINY, 1.0), (1e-300, HUGE)]),
-        *(with_target_range(TABLES["poisson"], 0, high) for high in (TINY, HUGE)),
-        *(with_target_range(TABLES["gaussian"], *ends) for ends in [(0, TINY), (-HUGE, HUGE), (1e308, HUGE)]),
+        *(with_regression_changes(MODELS["survival"], grid=grid) for grid in [(1e-300,), (TINY, 1.0), (1e-300, HUGE)]),
+        *(with_target_range(MODELS["poisson"], 0, high) for high in (TINY, HUGE)),
+        *(with_target_range(MODELS["gaussian"], *ends) for ends in [(0, TINY), (-HUGE, HUGE), (1e308, HUGE)]),
     ],
 )
 def test_extreme_settings_keep_the_bound(table, version):

@@ -42,13 +42,6 @@ def test_intervals_cover_under_misspecification(kind):
 
 
 @pytest.mark.lengthy
-def test_version_1_is_biased_and_warns():
-    table, rows = make_misspecified("binomial", version=1)
-    assert measure_coverage(table, [rows], NOISE, studies=8).by_term()["marker"] <= 0.5
-    assert estimate(fit(table, rows)).notes[0].startswith("Warning: This study uses the private method of version 1")
-
-
-@pytest.mark.lengthy
 def test_outliers_of_a_heavy_tail_are_not_clipped_away(monkeypatch):
     table, rows = make_misspecified("gaussian", 8000, spread=1.2)
     assert measure_coverage(table, [rows], NOISE, studies=20).by_term()["marker"] >= 0.85

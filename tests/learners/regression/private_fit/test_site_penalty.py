@@ -54,7 +54,7 @@ def test_no_interval_is_narrower_than_the_exact_one(tmp_path, kind):
     assert summary["coverage"] >= 0.9
 
 
-def test_a_study_without_the_penalty_keeps_its_method_and_warns(tmp_path):
+def test_a_stored_fit_without_the_penalty_warns(tmp_path):
     table, sites = load_model(UNEQUAL_SITES["logistic, 20 sites"], tmp_path)
     started = change_section(table, site_penalty=False)
     assert b"site_penalty" not in started.to_bytes()

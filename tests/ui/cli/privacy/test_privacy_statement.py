@@ -13,7 +13,6 @@ from fedbucket.client import consent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.without_dp import record_without_dp
 from fedbucket.learners.statistics.estimates import apply_private_ranges, plan_statistics_study, read_histograms
-from fedbucket.learners.superseded.fixed_histograms import bins, total
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
@@ -23,6 +22,7 @@ from fedbucket.protocol.stores import open_store
 from fedbucket.tables.rows.encoding import read_rows
 from fedbucket.ui.cli import main
 from tests.support.data.tables import TableFederation, table_settings
+from tests.support.learners.histograms import with_counts
 from tests.support.settings import client_settings
 from tests.support.ui.loan_tables import run_cli, write  # noqa: F401
 
@@ -215,10 +215,7 @@ def test_only_levels_above_the_threshold_are_kept(run_cli):  # noqa: F811
     study = plan_statistics_study(read_federation(SETTINGS), epsilon=1.0)
     name = next(name for name in study.table.learned if study.table.columns[name].kind == "category")
     first, second, *_ = study.table.columns[name].levels
-    counts = np.zeros(total(study.table))
-    start = bins(study.table)[name].start
-    counts[start] = study.threshold + 1  # the first level
-    counts[start + 1] = study.threshold - 1  # the second level
+    counts = with_counts(study, **{name: [study.threshold + 1, study.threshold - 1]})
     assert apply_private_ranges(study, counts).columns[name].levels == (first,)
     assert second not in read_histograms(study, counts)[name].counts
 

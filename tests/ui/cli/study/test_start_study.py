@@ -40,17 +40,10 @@ def study(parties, name="readmission"):
     return read_settings(parties.store, f"cardio.{name}")
 
 
-@pytest.mark.parametrize(("line", "first_rule"), [("", "secret"), ('holdout = "inputs"', "inputs")])
-def test_secret_holdout_is_the_default(parties, line, first_rule):
-    """A first study keeps the older rule "inputs" if its draft names it. A derived study changes to "secret"."""
-    (parties.root / "parent/federation.toml").write_text(DRAFT.replace('holdout = "secret"', line))
-    output = parties.parent(FIRST)
-    if first_rule == "secret":
-        assert "superseded method" not in output
-    else:
-        assert "superseded method" in output
+def test_secret_holdout_is_the_default(parties):
+    parties.parent(FIRST)
     parties.parent(NEXT)
-    assert study(parties).table.holdout == first_rule
+    assert study(parties).table.holdout == "secret"
     assert study(parties, "next").table.holdout == "secret"
 
 
