@@ -77,37 +77,42 @@ def keep_started_reading(client: ClientSettings, settings: FederationSettings, s
     Raises:
         RetiredStudy, UpgradeNeeded: this release does not have that reading.
     """
-    if state is not None and settings.table is not None and not _has_released(state, settings.name):
-        version = (client.file or FileFormat()).reading_version
-        _create_once(state, str(keys.FirstReading(settings.name)), ReadingMark.of(version))
-        if _may_have_labels(client, settings):  # for 0.12.0, which may continue a study with reading 2
-            _create_once(state, str(keys.LabelledNumbers(settings.name)), LabelMark(by_label=True))
-    return with_started_reading(client, settings, state)
+    return _apply_marks(client, settings, state, may_store=True)
 
 
 def with_started_reading(client: ClientSettings, settings: FederationSettings, state: Store | None) -> ClientSettings:
     """Like `keep_started_reading`, but store nothing. A study that has not begun keeps the reading in `client`."""
+    return _apply_marks(client, settings, state, may_store=False)
+
+
+def _apply_marks(
+    client: ClientSettings, settings: FederationSettings, state: Store | None, *, may_store: bool
+) -> ClientSettings:
     client = with_exact_reading(client, settings)
     if state is None or settings.table is None:
         return client
     study = settings.name
-    mark = _find_mark(state, study, str(keys.FirstReading(study)), ReadingMark)
-    if mark is None:
-        return client
+    first_mark = ReadingMark.of((client.file or FileFormat()).reading_version)
+    mark = _find_or_mark(state, study, str(keys.FirstReading(study)), first_mark, may_store)
     version = mark.require_known(study)
     if version == OLDEST_READING and _may_have_labels(client, settings):
-        labels = _find_mark(state, study, str(keys.LabelledNumbers(study)), LabelMark)
-        if labels is not None and not labels.by_label:
+        labels = _find_or_mark(state, study, str(keys.LabelledNumbers(study)), LabelMark(by_label=True), may_store)
+        if not labels.by_label:
             raise retired_reading(study)
     return with_reading_version(client, version)
 
 
-def _find_mark(state: Store, study: str, key: str, kind: type[_Mark]) -> _Mark | None:
-    """Return a mark; None if nothing is released yet. Raises RetiredStudy if the study began without the mark."""
-    mark = find(state, key, kind)
-    if mark is not None or not _has_released(state, study):
+def _find_or_mark(state: Store, study: str, key: str, first_mark: _Mark, may_store: bool) -> _Mark:
+    """Return the stored mark, or else `first_mark`; raises RetiredStudy if the study began without a mark."""
+    mark = find(state, key, type(first_mark))
+    if mark is not None:
         return mark
-    mark = find(state, key, kind)  # another process may have written both since the first read
+    if not _has_released(state, study):
+        if not may_store:
+            return first_mark
+        with suppress(AlreadyExists):
+            state.create(key, first_mark.to_bytes())
+    mark = find(state, key, type(first_mark))  # another process may have written a mark and a release meanwhile
     if mark is None:
         raise retired_reading(study)
     return mark
@@ -116,11 +121,6 @@ def _find_mark(state: Store, study: str, key: str, kind: type[_Mark]) -> _Mark |
 def _has_released(state: Store, study: str) -> bool:
     releases = (keys.parse(info.key) for info in state.list(keys.releases(study)))
     return any(isinstance(release, keys.Release) and not release.withdrawn for release in releases)
-
-
-def _create_once(state: Store, key: str, mark: Document) -> None:
-    with suppress(AlreadyExists):
-        state.create(key, mark.to_bytes())
 
 
 def is_reading_of(started: ClientSettings, client: ClientSettings) -> bool:

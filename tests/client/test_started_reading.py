@@ -1,6 +1,7 @@
 """A study keeps the reading of cells with which a site began it, or is refused."""
 
 import json
+from random import Random
 
 import pytest
 
@@ -11,7 +12,7 @@ from fedbucket.protocol.readings import read_model_reading, record_model_reading
 from fedbucket.protocol.settings import ClientSettings, FileFormat, read_client
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.tables.detect.file_section import format_declaration, update_declaration
-from tests.support.data.tables import table_settings
+from tests.support.data.tables import TableFederation, table_settings
 
 SETTINGS = table_settings()
 MARK = str(keys.FirstReading(SETTINGS.name))
@@ -119,3 +120,10 @@ def test_a_model_records_its_reading_without_changing_its_json(metadata):
     assert [json.loads(text) for text in recorded.values()] == [json.loads(next(iter(metadata.values()), "[]"))]
     with pytest.raises(UpgradeNeeded):
         read_model_reading(record_model_reading(metadata, 4), "model")
+
+
+def test_a_client_with_its_own_training_function_marks_its_study(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.support.data.tables.keep_started_reading", lambda client, *_: client)
+    federation = TableFederation(tmp_path, table_settings(rounds=2)).run(Random(0))
+    for name in federation.settings.roster:
+        assert json.loads(federation.client(name).state.read(MARK))["version"] == 3
