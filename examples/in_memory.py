@@ -42,6 +42,7 @@ from fedbucket.protocol.settings import (
     TrainSettings,
     validate,
 )
+from fedbucket.protocol.settings.drafts import complete_draft
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.memory import MemoryStore
 
@@ -84,7 +85,8 @@ class Partition:
         content = tomllib.loads(settings_toml(self.example.path, _FEDERATION_NAME, self.seed, epsilon, self.clients))
         if rounds:
             content["rounds"] = rounds
-        return validate(FederationSettings, content, str(self.example.path))
+        source = str(self.example.path)
+        return validate(FederationSettings, complete_draft(content, source), source)
 
     def metrics(self, model: torch.nn.Module, test: Data | None = None) -> dict[str, float]:
         """Return the task's metrics of `model` on `test`, which defaults to the common test set."""

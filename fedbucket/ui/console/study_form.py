@@ -41,9 +41,6 @@ from fedbucket.ui.console.form_choices import (
 from fedbucket.ui.console.study_source import DraftSource
 
 _REGRESSION_SETTINGS_WITHOUT_FIELD = ("ridge", "robust", "ties")
-# A regression's `version` selects its fitting method. Without DP, this version fails on terms whose effects it cannot
-# tell apart, whereas the newer version 4 withholds their estimates.
-_OLDER_VERSION = 2
 
 
 @dataclass(frozen=True)
@@ -171,8 +168,6 @@ class StudyForm:
 
         if self._can_keep_rounds():
             settings["rounds"] = draft.get("rounds")
-            if self._keeps_older_version(section):
-                settings[f"table.{schema.model}.version"] = _OLDER_VERSION
         return settings
 
     def _can_keep_rounds(self) -> bool:
@@ -185,18 +180,6 @@ class StudyForm:
         if self._is_private != was_private:
             return False
         return has_only_curves == self.source.schema.has_only_curves
-
-    def _keeps_older_version(self, section: Mapping[str, Any]) -> bool:
-        """Return whether a regression without DP stays at `_OLDER_VERSION`.
-
-        Args:
-            section: the draft's section for its model, such as `[table.glm]`.
-        """
-        if self._is_private or not self.source.schema.is_regression:
-            return False
-        if self._read("site_effects") == AUTO or self.is_per_site:
-            return False  # these features need a newer version
-        return "version" not in section or section["version"] == _OLDER_VERSION
 
     def narrow_draft(self) -> dict[str, Any]:
         """Return the source's draft with only the chosen columns, and without the settings of its earlier analysis."""
