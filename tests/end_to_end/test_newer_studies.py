@@ -105,10 +105,9 @@ def test_start_names_outdated_parties_and_publishes_nothing(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("lyon", "genoa", "porto")
-    parties.poll("genoa")
+    parties.run("genoa", "client run client.toml --once")
     with patch(REPORTED_VERSION, "0.11.0"):
-        parties.poll("lyon")
-        parties.parent("parent run --once")
+        parties.poll("lyon")  # and then the coordinator
     before = list(parties.store.list(""))
     refusal = parties.parent("start federation.toml --purpose why --yes", status=1)
     assert "needs fedbucket 0.12.0" in refusal
@@ -122,7 +121,7 @@ def test_a_study_can_leave_out_the_outdated_member(tmp_path):
     parties.invite()
     parties.admit("lyon", "genoa", "porto")
     with patch(REPORTED_VERSION, "0.11.0"):
-        parties.poll("lyon")
+        parties.run("lyon", "client run client.toml --once")
     assert "--without" in parties.parent("start federation.toml --purpose why", status=1)
     parties.parent("start federation.toml --purpose why --without lyon")
     assert read_requirement(parties.store, "cardio.readmission").version == "0.12.0"
@@ -136,7 +135,7 @@ def test_status_and_a_repeated_start_name_a_party_that_turns_out_outdated(tmp_pa
     start = "start federation.toml --purpose why --name readmission"
     parties.parent(start)
     with patch(REPORTED_VERSION, "0.11.0"):
-        parties.poll("lyon")
+        parties.run("lyon", "client run client.toml --once")
     for command in (start, "status --study readmission"):
         assert "must upgrade first: lyon (0.11.0)" in parties.parent(command)
 

@@ -30,14 +30,12 @@ def study(parties, name="readmission"):
 def test_old_draft_gets_the_new_method_and_a_forecast(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     printed = parties.parent(f"{START_FROM_DRAFT} --set privacy.epsilon=1")
-    # The draft states no version, so it gets version 2 and the 25 rounds that this version needs with DP.
+    # The draft states no version, so it gets today's, and keeps the rounds that it states.
     assert study(parties).table.glm.version == 2
-    assert study(parties).rounds == 25
+    assert study(parties).rounds == 12
     assert "Intervals are likely to be withheld" in printed
     assert "secure aggregation with all sites required" in printed
-    assert "method of version 1" in parties.parent(f"{START_FROM_DRAFT} --name old --set table.glm.version=1")
-    assert study(parties, "old").table.glm.version == 1
-    assert study(parties, "old").rounds == 12
+    assert "retired" in parties.parent(f"{START_FROM_DRAFT} --name old --set table.glm.version=1", status=1)
 
 
 @pytest.mark.parametrize(

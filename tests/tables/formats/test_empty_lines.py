@@ -5,9 +5,8 @@ import json
 import pandas as pd
 import pytest
 
-from fedbucket.learners.statistics.estimates import plan_statistics_study
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.settings import FileFormat, Table, read_federation
+from fedbucket.protocol.settings import FileFormat, Table
 from fedbucket.tables.formats.sources import Source, read_raw
 from fedbucket.tables.rows.columns import read_split
 from fedbucket.tables.rows.parsing import read_blocks_to_score
@@ -84,16 +83,12 @@ def test_a_site_with_only_empty_lines_answers(tmp_path):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("has_started", "rows"), [(False, 600), (True, 1000)])
-def test_statistics_of_an_older_draft(tmp_path, has_started, rows):
+def test_statistics_of_an_older_draft(tmp_path):
     (tmp_path / "north.csv").write_text(PATIENTS + ",\n" * 400)
     fedbucket("new", "study", "--from", "north.csv", "--no-privacy", cwd=tmp_path)
     draft = tmp_path / "study/federation.toml"
     draft.write_text(draft.read_text().replace("skip_empty_lines = true", ""))
-    if has_started:
-        started = plan_statistics_study(read_federation(draft), 1.0, inherits_reading=True)
-        (tmp_path / "runs/study" / started.settings.name).mkdir(parents=True)
-    assert count_baseline_rows(tmp_path) == pytest.approx(rows)
+    assert count_baseline_rows(tmp_path) == pytest.approx(600)
 
 
 def test_a_divided_table_loses_its_empty_lines(tmp_path):
