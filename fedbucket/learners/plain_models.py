@@ -30,16 +30,15 @@ def dump_model(model: TableModel) -> dict[str, Any]:
 
 def restore_model(stored: Mapping[str, Any]) -> TableModel:
     """Return the model that `dump_model` has stored."""
-    model_class = kind_named(stored["kind"]).stored_models[stored["name"]]
+    model_class: Any = kind_named(stored["kind"]).stored_models[stored["name"]]
     (model,) = _build_adapter(model_class).validate_python([stored["fields"]])
     return replace(model, notices=read_notices(stored))  # this also reads a code that no longer exists
 
 
 @cache
-def _build_adapter(model_class: type[TableModel]) -> TypeAdapter[list[TableModel]]:
+def _build_adapter(model_class: Any) -> TypeAdapter[list[TableModel]]:
     """Return a validator of a list of models. A dataclass takes pydantic's options only from such a container."""
-    container: Any = list
-    return TypeAdapter(container[model_class], config=ConfigDict(arbitrary_types_allowed=True))
+    return TypeAdapter(list[model_class], config=ConfigDict(arbitrary_types_allowed=True))
 
 
 def _to_plain(value: Any) -> Any:

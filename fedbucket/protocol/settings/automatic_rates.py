@@ -56,8 +56,9 @@ def _takes_one_step(content: Mapping[str, Any], train: Mapping[str, Any]) -> boo
         return False
     if not is_private(content):
         return True
-    is_per_example = find_setting(content, "privacy.unit") == "example"
-    return is_per_example and find_setting(content, "privacy.mechanism") == "ornstein-uhlenbeck"
+    if find_setting(content, "privacy.unit") != "example":
+        return False
+    return bool(find_setting(content, "privacy.mechanism") == "ornstein-uhlenbeck")
 
 
 def _fill_one_step(content: dict[str, Any], train: dict[str, Any]) -> None:
