@@ -27,9 +27,8 @@ def install_azure_tools(installed, cache):
     """Install the Azure tools as the error of `emulate` instructs, but link the cached Azurite to save a download."""
     if find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite")
-    installed.fedbucket(
-        "new", "lacking", "--no-privacy", "--no-secure-aggregation"
-    )  # this study serves only to provoke that error
+    # This study serves only to provoke that error.
+    installed.fedbucket("new", "lacking", "--no-privacy", "--no-secure-aggregation")
     error = installed.fedbucket(
         "emulate", "lacking/federation.toml", "--cloud", "azure", fails=True, XDG_CACHE_HOME=cache
     )
