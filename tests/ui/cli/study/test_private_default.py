@@ -39,6 +39,13 @@ def test_default_protects_examples_and_masks(options):
     assert settings.secure_aggregation is not None
 
 
+@pytest.mark.lengthy
+def test_private_image_template_runs_without_a_warning_of_pytorch():
+    """A warning is an error in tests, and would fail the run."""
+    create("--template image --client a=40 --client b=40 --rounds 1")
+    run_successfully("run", FILE, "--simulate", "--no-baselines")
+
+
 def test_internal_default_is_private():
     new_federation(Path("study"))
     assert read_federation(FILE).guarantee.epsilon == 4
