@@ -24,11 +24,11 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
-from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.plans import learner_of, unused_settings
+from fedbucket.learners.sums.row_flow import FlowCountingLearner
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused, DifferentContent, SettingsError
 from fedbucket.protocol.masking.numbers import count_honest_clients, sum_fixed_point
@@ -208,17 +208,20 @@ def test_invalid_sum_is_rejected(finished, spoil, code):
 @pytest.mark.lengthy
 def test_masked_totals_have_the_expected_noise(tmp_path, monkeypatch):
     totals = {}
-    advance = AdditiveLearner.advance
+    advance = FlowCountingLearner.advance
 
     def record(learner, round_, state, total):
         totals[round_] = total
         return advance(learner, round_, state, total)
 
-    monkeypatch.setattr(AdditiveLearner, "advance", record)
+    monkeypatch.setattr(FlowCountingLearner, "advance", record)
     federation = TableFederation(tmp_path, table_settings(quorum=3, masked=True)).run()
     settings = federation.settings
     learner = learner_of(federation.settings)
-    splits = [read_split(file, settings.table) for file in federation.files.values()]
+    splits = [
+        read_split(file, settings.table, holdout_key=public_holdout_key(site))
+        for site, file in federation.files.items()
+    ]
     for round_, (planned, charge) in enumerate(zip(learner.plan, charges_of(federation, "a"), strict=True)):
         exact = sum(learner.row_sum(round_, federation.state(round_), split) for split in splits)
         # The honest clients share the charged noise: each adds an equal part of its variance.

@@ -50,7 +50,7 @@ def open_site(study, path):
 
 def fits(study, path):
     site = open_site(study, path)
-    return check_table(assess(path, study.table, is_private=True), site.access.client, study, site)["fits"]
+    return check_table(assess(path, study.table, is_private=True), site.access.client, study, site).fits
 
 
 @pytest.mark.lengthy

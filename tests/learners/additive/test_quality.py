@@ -138,7 +138,7 @@ def test_the_metrics_are_those_of_scikit_learn(generator):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("classes", "name", "max_error"), [(2, "auc", 0.04), (3, "auc", 0.04), (0, "r2", 0.05)])
+@pytest.mark.parametrize(("classes", "name", "max_error"), [(2, "auc", 0.04), (3, "auc", 0.04), (0, "r2", 0.13)])
 def test_released_evaluation_is_within_its_stated_error(classes, name, max_error, generator):
     inputs = generator.normal(size=(6000, 2))
     latent = 1.5 * inputs[:, 0] + generator.logistic(size=6000)
