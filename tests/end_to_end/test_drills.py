@@ -202,7 +202,8 @@ def test_errors_before_the_start_name_the_setting(tmp_path: Path):
     path.write_text('name = "orchard"\nrounds = 0\n[round]\nquorum = 3\ndeadline = "2h"\n')
     with pytest.raises(SettingsError) as caught:
         read_federation(path)
-    assert [problem.partition(":")[0] for problem in caught.value.problems] == ["rounds", "train", "privacy", "client"]
+    settings = [problem.partition(":")[0] for problem in caught.value.problems]
+    assert settings == ["rounds", "train.learning_rate", "privacy", "client"]
     weights = tmp_path / "last.safetensors"
     weights.write_bytes(layout.dump({"bias": np.array([1.0, np.nan]), "weight": np.zeros(3)}, {}))
     with pytest.raises(

@@ -5,6 +5,7 @@ An *agreed* name, unit or level (a category's value) is the one in the study's s
 
 import codecs
 import io
+import json
 from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator
@@ -117,7 +118,8 @@ def _drop_former_settings(section: Any) -> Any:
                 f"expected no `{name}`, because each study chooses its reading of cells. Finish any study that has "
                 "begun with this line under fedbucket 0.12.0, and then delete the line"
             )
-    return {name: value for name, value in section.items() if name not in _FORMER_SETTINGS}
+    current = {name: value for name, value in section.items() if name not in _FORMER_SETTINGS}
+    return FileFormat.model_validate_json(json.dumps(current))  # as a Python object, a list would not pass for a tuple
 
 
 FileSection = Annotated[FileFormat, BeforeValidator(_drop_former_settings)]

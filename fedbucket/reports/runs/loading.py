@@ -13,10 +13,11 @@ from fedbucket.learners.kinds import kind_named, kind_of_task
 from fedbucket.protocol.errors import SettingsError, TaskError
 from fedbucket.protocol.model_file import read_model_file
 from fedbucket.protocol.readings import read_model_reading
-from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.settings.content import find_setting
 from fedbucket.protocol.task_files import is_task, read_task_files
 from fedbucket.protocol.weights import layout
-from fedbucket.reports.runs.stored_settings import read_stored_settings
+from fedbucket.reports.runs.stored_settings import is_run_summary, read_stored_content
 
 Source = str | Path | Mapping[str, Callable[..., Any]]
 """A task's Python file, or its functions by name. For the built-in task, its summary.json or federation.json."""
@@ -62,7 +63,9 @@ def _resolve_task(source: Source | Table) -> tuple[TaskCode, Table | None]:
     path = Path(source)
     if path.suffix not in (".json", ".toml"):
         return path, None
-    table = read_stored_settings(path).table
-    if table is None:
+    content = read_stored_content(path)
+    settings = content["settings"] if is_run_summary(content) else content
+    section = find_setting(settings, "table")
+    if section is None:
         raise SettingsError(str(path), ["settings.table: is missing: name the Python file of the run's own task"])
-    return BUILT_IN["table"], table
+    return BUILT_IN["table"], validate(Table, section, str(path))

@@ -68,15 +68,15 @@ def test_steps_that_no_single_round_can_show_reach_the_global_model(dtype):
     assert train(dtype) == pytest.approx(torch.tensor(exact).to(dtype).item(), abs=0.004)
 
 
-def test_a_started_study_keeps_its_types_and_rates():
-    def dump(value, dtype, rate):
-        return layout.dump({"w": np.full(2, value, dtype)}, {RATES: f'{{"rates": {{"w": {rate}}}}}'})
+def test_a_started_study_keeps_its_rates():
+    def dump(value, rate):
+        return layout.dump({"w": np.full(2, value, np.float32)}, {RATES: f'{{"rates": {{"w": {rate}}}}}'})
 
     store = MemoryStore(time.time)
     settings = federation_settings()
-    earlier = dump(1.5, np.float16, rate=0.14)
+    earlier = dump(1.5, rate=0.14)
     start(store, settings, earlier)
-    start(store, settings, dump(1.5, np.float32, rate=0.005))
+    start(store, settings, dump(1.5, rate=0.005))
     assert store.read(str(keys.Model(settings.name, 0))) == earlier
     with pytest.raises(DifferentContent):
-        start(store, settings, dump(2.5, np.float32, rate=0.005))
+        start(store, settings, dump(2.5, rate=0.005))

@@ -27,7 +27,6 @@ from fedbucket.protocol.sums import Total
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create.builder import Outline, build_federation
 from fedbucket.studies.create.methods import StudyOptions, choose_one_step
-from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
 
 DECLARED = 12
 INPUTS = torch.randn(DECLARED, 3, generator=torch.Generator().manual_seed(0))
@@ -37,7 +36,7 @@ EVENTS = LABELS.float()[:, None]
 
 def make_settings(names=(), sampling_probability=1.0, declared=DECLARED):
     options = StudyOptions(4, rounds=20, sampling_probability=sampling_probability, private_score=True, scores=names)
-    outline = Outline("study", {"north": declared}, choose_one_step(options, PRIVATE_WITHOUT_TEMPLATE))
+    outline = Outline("study", {"north": declared}, choose_one_step(options))
     return build_federation(outline, options)[1]
 
 

@@ -98,9 +98,9 @@ def test_review_reports_and_checks_the_smallest_cell(tmp_path, min_rows, fits):
     """The smallest cell is a crossed one, which only warns. The three persons in ward c decide the check."""
     site = open_site(tmp_path, 3, min_rows, **STUDIES["baseline groups"])
     findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
-    assert findings["smallest_cell"] == {"name": "ward = 'c' and y = '1'", "size": 1, "unit": "person"}
+    assert findings.to_json()["smallest_cell"] == {"name": "ward = 'c' and y = '1'", "size": 1, "unit": "person"}
     assert "person with ward = 'c'" in "\n".join(describe_findings(findings, "rows.csv"))
-    assert findings["fits"] == fits
+    assert findings.to_json()["fits"] == fits
 
 
 def test_a_private_study_has_no_minimum(tmp_path):
@@ -120,7 +120,7 @@ def test_exact_study_accepts_a_declared_person_count(tmp_path, declared, as_decl
         table=site.table.model_dump(mode="json"), privacy={"mechanism": "none"}, examples=declared, rounds=1
     )
     findings = check_table(assess(site.source, site.table), site.access.client, settings, site)
-    assert findings["as_declared"] == as_declared
+    assert findings.to_json()["as_declared"] == as_declared
     assert "belong to one person" not in "\n".join(describe_findings(findings, "rows.csv"))
 
 

@@ -165,6 +165,8 @@ def test_built_in_model_loads_from_settings_or_summary(tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").write_bytes(module_file(model, {}))
     summary = tmp_path / "summary.json"
     summary.write_text(json.dumps({"settings": {"table": agreed.model_dump(mode="json")}}))
-    for settings in (example, summary):
+    published = tmp_path / "federation.json"
+    published.write_bytes(read_federation(example).to_bytes())
+    for settings in (published, summary):
         loaded = fedbucket.load(tmp_path / "model.safetensors", task=settings)
         assert loaded.state_dict()["weight"].equal(model.state_dict()["weight"])

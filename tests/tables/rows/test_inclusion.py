@@ -189,12 +189,12 @@ def set_up_site(folder, min_rows, privacy, **table):
 def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
     glm = {"model": "glm", "glm": {"family": "binomial"}}
     send, findings, _ = set_up_site(tmp_path, min_rows=40, privacy=NO_PRIVACY, **glm)
-    assert findings["fits"]
+    assert findings.to_json()["fits"]
     assert send(round_=0).any()
     send, findings, _ = set_up_site(tmp_path, min_rows=41, privacy=NO_PRIVACY, **glm)
-    assert findings["fits"] is False
-    assert findings["excluded"] == 18
-    assert findings["rows_in_exact_sums"] == 40
+    assert findings.to_json()["fits"] is False
+    assert findings.to_json()["excluded"] == 18
+    assert findings.to_json()["rows_in_exact_sums"] == 40
     lines = "\n".join(describe_findings(findings, "a.csv"))
     assert "60 of 78 rows meet" in lines
     assert "min_rows = 41" in lines
@@ -212,7 +212,7 @@ def test_too_few_held_out_rows_are_left_out_of_the_evaluation(tmp_path, min_rows
 
 def test_minimum_does_not_apply_under_dp(tmp_path):
     send, findings, _ = set_up_site(tmp_path, min_rows=1000, privacy=PRIVACY)
-    assert findings["fits"]
+    assert findings.to_json()["fits"]
     assert send(round_=0).any()
 
 

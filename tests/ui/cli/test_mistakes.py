@@ -358,7 +358,7 @@ def test_nan_input_names_the_client_and_column(clinic: Path, run_cli: RunCli) ->
 
 
 def test_run_fails_if_every_update_diverges(clinic: Path, run_cli: RunCli) -> None:
-    change(clinic / "federation.toml", "learning_rate = 0.0025", "learning_rate = 1e30")
+    change(clinic / "federation.toml", "[train]", "[train]\nlearning_rate = 1e30")
     change(clinic / "local.toml", "baselines = false\n", "")
     output = run_cli("run", "clinic/federation.toml", status=4)
     assert "No round was averaged, so nothing was learned: the last model is the first one. hospital-a" in output
@@ -400,7 +400,7 @@ def test_excessive_noise_suggests_a_usable_epsilon(clinic: Path, run_cli: RunCli
 
 
 def test_typo_gets_a_line_number_and_suggestion(clinic: Path, run_cli: RunCli) -> None:
-    change(clinic / "federation.toml", "learning_rate =", "learning_rte =")
+    change(clinic / "federation.toml", "[train]", "[train]\nlearning_rte = 0.1")
     change(clinic / "federation.toml", "examples = 150", "exmples = 150")
     change(clinic / "federation.toml", "rounds = 2\n", "rounds = 2\nlocal_epochs = 3\n")
     output = run_cli("run", "clinic/federation.toml")
@@ -410,7 +410,7 @@ def test_typo_gets_a_line_number_and_suggestion(clinic: Path, run_cli: RunCli) -
         _section, typo = path.split(".")
         line = first_words.index(typo) + 1
         assert re.search(rf'{re.escape(path)}: no such field, got .*; did you mean "{meant}"\? \(line {line}\)', output)
-    assert 'local_epochs: no such field, got 3; did you mean "local_epochs" in [train]? (line 4)' in output
+    assert 'local_epochs: no such field, got 3; did you mean "local_epochs" in [train]? (line 5)' in output
 
 
 def test_raising_rounds_needs_no_client_edit(clinic: Path, run_cli: RunCli) -> None:
@@ -429,9 +429,9 @@ def test_missing_device_is_reported_at_startup(clinic: Path, run_cli: RunCli) ->
 
 def test_resume_names_the_changed_setting(clinic: Path, run_cli: RunCli) -> None:
     run_cli("run", "clinic/federation.toml", status=0)
-    change(clinic / "federation.toml", "learning_rate = 0.0025", "learning_rate = 0.25")
+    change(clinic / "federation.toml", "batch_size = 32", "batch_size = 25")
     output = run_cli("run", "clinic/federation.toml")
-    assert "different settings: train.learning_rate: 0.25 here, 0.0025 there; choose another folder" in output
+    assert "different settings: train.batch_size: 25 here, 32 there; choose another folder" in output
 
 
 def test_misplaced_setting_names_its_section(clinic: Path, run_cli: RunCli) -> None:
