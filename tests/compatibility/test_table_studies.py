@@ -54,8 +54,8 @@ def open_study(name):
 def find_ledger_folder(name):
     """Return the folder of the ledger of the site "a"."""
     site = Path("a") if name in CONSORTIUMS else next(Path("run").rglob("private/a"))
-    entries = site.resolve().rglob("ledger/*/000001.json")  # a member's other ledger has only its first entry
-    return next(entries).parent
+    (genesis,) = (path for path in site.resolve().rglob("ledger/*/000000.json") if path.parent.suffix != ".masks")
+    return genesis.parent
 
 
 def read_chain(name):

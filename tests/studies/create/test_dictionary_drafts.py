@@ -11,6 +11,7 @@ import pytest
 import fedbucket
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.settings.drafts import complete_draft
 from fedbucket.tables.rows.columns import join_columns, read_split
 from tests.support.data.dictionaries import CODEBOOK, REDCAP_HEADER, format_csv, format_stays, redcap_field
 from tests.support.ui.command_line import fedbucket as run_command
@@ -40,7 +41,7 @@ def read_draft(name="study"):
 
 
 def read_table(name="study"):
-    return validate(Table, read_draft(name)["table"], name)
+    return validate(Table, complete_draft(read_draft(name), name)["table"], name)
 
 
 def read_rows(site="site-a"):

@@ -7,7 +7,6 @@ import numpy as np
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.masking.private_key import public_line
-from fedbucket.client.started_reading import keep_started_reading
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
@@ -135,7 +134,6 @@ class TableFederation(Federation):
             update={"task": "table", "key": "env:K" if masked else None}
         )
         settings = client.settings.model_copy(update={"agreement": (agreement,), "data": str(self.files[name])})
-        settings = keep_started_reading(settings, self.settings, client.state)  # as a deployed site does
         learn = self._sums.setdefault(name, TableSums(settings, self.files[name].parent, cache=None))
         return replace(client, settings=settings, learn=learn, open_key=lambda _: key_of(name))
 
