@@ -24,6 +24,7 @@ from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.settings import Category, Table, validate
+from fedbucket.protocol.settings.current_methods import with_current_table
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.settings.tables.regression import AUTO
 from fedbucket.protocol.settings.tables.validation import Score
@@ -227,7 +228,7 @@ class StudyForm:
                 levels = {str(index): level for index, level in enumerate(column.get("levels", ()))}
                 column["reference"] = levels.get(self._read(f"reference-{position}"))
         form_field_by_setting = {"label": "labels", "unit": "units", "reference": "reference_levels"}  # for errors
-        build_table(table, form_field_by_setting)  # called only to validate the table
+        build_table(with_current_table(table, self._is_private), form_field_by_setting)  # only validates the table
 
     def _list_kept_columns(self, all_columns: list[str]) -> list[str]:
         """Return the columns of the new study's schema.
