@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable
 
 from fedbucket.protocol.daemon_pool import DaemonPool
-from fedbucket.protocol.failures import collect_failures as collect_failures
 
 
 def for_each(work: Callable[[str], None], clients: Iterable[str], at_once: int) -> None:

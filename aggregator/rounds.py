@@ -36,7 +36,7 @@ from fedbucket.aggregator.closing import choose_cohort, list_receipts
 from fedbucket.aggregator.first_model import complete_first_model
 from fedbucket.aggregator.frozen import Frozen, find_frozen, freeze_record
 from fedbucket.aggregator.next_model import commit, make_finished, read_summary
-from fedbucket.aggregator.parallel import collect_failures, for_each
+from fedbucket.aggregator.parallel import for_each
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.receipts import validate_answer
 from fedbucket.aggregator.replaced_updates import discard_if_stopped
@@ -49,6 +49,7 @@ from fedbucket.protocol.consortium.heartbeats import HeartbeatSender
 from fedbucket.protocol.consortium.records import list_member_lists, list_studies
 from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.errors import AlreadyExists, CohortUnreadable, FedbucketError, NotFound, RetiredStudy
+from fedbucket.protocol.failures import collect_failures
 from fedbucket.protocol.public import (
     final_reason,
     newest_model,

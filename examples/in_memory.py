@@ -28,8 +28,8 @@ from fedbucket.learners.neural.baselines.convergence import train_to_convergence
 from fedbucket.learners.neural.checks.examples import training_data
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.local_training import LocalTraining
+from fedbucket.learners.neural.metrics.evaluation import evaluate
 from fedbucket.learners.neural.task import Task, load_task
-from fedbucket.learners.neural.training import evaluate
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import (

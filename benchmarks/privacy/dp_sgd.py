@@ -163,7 +163,7 @@ def _measure_overheads(model: nn.Module, step_seconds: float) -> dict[str, float
     """Return `slot_overhead` and `noise_share`, which the module's docstring defines."""
     from fedbucket.client.privacy.lattice import release_tensors
     from fedbucket.client.privacy.noise import system_normals
-    from fedbucket.learners.neural.per_example.slots import count_slots
+    from fedbucket.client.privacy.secret_slots import count_slots
 
     # The weights stand in for a step's sums of gradients, which have the same shapes.
     sums = {name: parameter.detach().double().numpy() for name, parameter in model.named_parameters()}

@@ -30,8 +30,8 @@ from benchmarks.printing import publish
 from examples.in_memory import run
 from examples.prepare import Data, hold_out, write_data
 from fedbucket.learners.neural.baselines.convergence import train_to_convergence
+from fedbucket.learners.neural.metrics.evaluation import evaluate
 from fedbucket.learners.neural.task import Task, load_task
-from fedbucket.learners.neural.training import evaluate
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.protocol.settings import Table, read_federation
 from fedbucket.reports.runs.folder import FederationFolder, read_folder

@@ -20,10 +20,11 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.local.executor import JobResult, deferring_interrupts, die_with_parent
+from fedbucket.local.executor import JobResult, die_with_parent
 from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.workers import Worker
 from fedbucket.protocol.stores import ANY_SIZE
+from fedbucket.protocol.system import deferring_interrupts
 from fedbucket.reports.runs.folder import FederationFolder
 
 Job = tuple[Future[JobResult], tuple[Any, ...]]  # a future, and the arguments of `Worker.answer`: client and event

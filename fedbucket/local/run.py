@@ -12,7 +12,7 @@ from typing import Any, TextIO
 
 from fedbucket.client.blocks import ClientBlocks, close_clusters
 from fedbucket.client.consortium.budgets import list_charged_events
-from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks, share_accountant_cache
+from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.deployment.self_hosted.retention import list_working_files, remove_files
 from fedbucket.learners.kind import Functions
@@ -31,6 +31,7 @@ from fedbucket.local.simulator import Simulator
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
+from fedbucket.protocol.privacy.sampled_loss import share_accountant_cache
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.triggers.events import ObjectCreated

@@ -12,7 +12,6 @@ import numpy as np
 from fedbucket.client import rounds
 from fedbucket.client.blocks import close_clusters
 from fedbucket.client.checkpoints import Pace
-from fedbucket.client.privacy.accounting import share_accountant_cache
 from fedbucket.client.privacy.noise import system_normals
 from fedbucket.client.rounds import Client
 from fedbucket.deployment.runtime.client_side import open_key
@@ -29,6 +28,7 @@ from fedbucket.protocol.errors import (
     SettingsError,
     TaskError,
 )
+from fedbucket.protocol.privacy.sampled_loss import share_accountant_cache
 from fedbucket.protocol.settings import ClientSettings
 from fedbucket.protocol.stores.cached import ContentCache
 from fedbucket.protocol.triggers.events import ObjectCreated

@@ -8,13 +8,13 @@ from scipy.special import expit
 
 from fedbucket.aggregator.diagnostics.inspection import verify
 from fedbucket.aggregator.strategies.tuning.clip_control import choose_first_clip_norm
-from fedbucket.aggregator.strategies.tuning.growing_rates import choose_first_rate
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.protocol import keys
 from fedbucket.protocol.clipping import STATISTICS
 from fedbucket.protocol.errors import PrivacyError
 from fedbucket.protocol.privacy.noise import noise_sd
+from fedbucket.protocol.settings.self_tuning import choose_first_rate
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.render.page import render

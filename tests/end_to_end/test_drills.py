@@ -44,7 +44,7 @@ def start_follow_up(first: Federation, settings: FederationSettings, folder: Pat
     second.parent_bucket = first.parent_bucket
     second.states |= {client: state for client, state in first.states.items() if client in second.states}
     second.inboxes |= {client: inbox for client, inbox in first.inboxes.items() if client in second.inboxes}
-    starting.start(second.parent_bucket, settings, starting.given_model(last, settings))
+    starting.start(second.parent_bucket, settings, starting.first_model(None, settings, last))
     return second
 
 
@@ -209,7 +209,7 @@ def test_errors_before_the_start_name_the_setting(tmp_path: Path):
     with pytest.raises(
         InvalidTensorFile, match=r"expected finite weights to start from, got NaN or infinity in \['bias'\]"
     ):
-        starting.given_model(weights, SETTINGS)
+        starting.first_model(None, SETTINGS, weights)
 
 
 def test_corrected_study_needs_a_new_name(tmp_path: Path):

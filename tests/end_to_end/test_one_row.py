@@ -27,7 +27,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.studies.check.table_check import check_table
 from fedbucket.studies.members.joining import Draft
-from fedbucket.studies.propose.start import describe_noise_level, first_table_model
+from fedbucket.studies.propose.start import describe_noise_level, first_model
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import Split
 from fedbucket.ui.cli.consortium.join import check_data
@@ -61,7 +61,7 @@ def test_one_row_cannot_prevent_an_answer(model, data, extra, seed):
     try:
         study = table_settings(examples=30, **data.draw(studies(model)))
         # Called only for its exception, to discard a study that the coordinator could not start.
-        describe_noise_level(study, first_table_model(study))
+        describe_noise_level(study, first_model(None, study))
     except (SettingsError, PrivacyError):
         reject()
     learner = kind_of(study).learner

@@ -29,7 +29,7 @@ from fedbucket.protocol.settings import Budget
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.sums import SUM
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.start import first_table_model
+from fedbucket.studies.propose.start import first_model
 from fedbucket.tables.rows.columns import Split
 from tests.simulation.consortium_steps import step
 from tests.simulation.mutants import Edit, Mutant
@@ -64,7 +64,7 @@ class World:
         table = consortium.settings(
             "table", rounds=1, privacy=PRIVACY, table=TABLE, terms={"task_sha256": None}, **MASKED
         )
-        propose(consortium.bucket, table, first_table_model(table))
+        propose(consortium.bucket, table, first_model(None, table))
         self.studies = [table, consortium.start("weights", rounds=4, privacy=PRIVACY, **MASKED)]
         if seed % 2 == 0:
             self.studies.reverse()  # the study that comes first has the first claim on the budget

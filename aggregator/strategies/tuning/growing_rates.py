@@ -15,7 +15,7 @@ import numpy as np
 from fedbucket.aggregator.strategies.server_optimizers import Moments, Optimizer
 from fedbucket.aggregator.strategies.stripes import Values
 from fedbucket.aggregator.strategies.tuning.clip_control import round_figure
-from fedbucket.protocol.settings.self_tuning import choose_first_rate as choose_first_rate
+from fedbucket.protocol.settings.self_tuning import choose_first_rate
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all, stripes
 
 _GROWTH = 0.06  # a tensor's rate is at least this share of its root mean square displacement

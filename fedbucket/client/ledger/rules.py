@@ -78,7 +78,7 @@ def require_same_release(earlier: Charge, spending: Spending, events: Sequence[C
 def _same_events(earlier: Sequence[Charged], events: Sequence[Charged]) -> bool:
     """Return whether the events are equal, ignoring the noise multipliers' last digits, which vary between machines.
 
-    The safety margin of the noise calibration (`accounting.SAFETY_FACTOR`) is larger than this tolerance.
+    The safety margin of the noise calibration (`sampled_loss.SAFETY_FACTOR`) is larger than this tolerance.
     """
     if len(earlier) != len(events):
         return False

@@ -19,12 +19,10 @@ from fedbucket.protocol.privacy.checks import (
     require_probability,
 )
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
-from fedbucket.protocol.privacy.sampled_loss import OVERFLOW as OVERFLOW
-from fedbucket.protocol.privacy.sampled_loss import SAFETY_FACTOR as SAFETY_FACTOR
-from fedbucket.protocol.privacy.sampled_loss import calibrate_multiplier as calibrate_multiplier
-from fedbucket.protocol.privacy.sampled_loss import calibrate_sampled as calibrate_sampled
-from fedbucket.protocol.privacy.sampled_loss import choose_coarse_interval, pld_epsilon
-from fedbucket.protocol.privacy.sampled_loss import share_accountant_cache as share_accountant_cache
+from fedbucket.protocol.privacy.sampled_loss import (
+    choose_coarse_interval,
+    pld_epsilon,
+)
 
 # The largest μ that is composed in a PLD, because the PLD's size grows as μ². At this μ, ε is already about 90.
 _LARGEST_MU = 10.0

@@ -16,9 +16,9 @@ from bisect import bisect_left
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.protocol.privacy.checks import require_positive_integer, require_probability
+from fedbucket.protocol.privacy.sampled_loss import OVERFLOW
 
 PADDING_SLOT = -1  # marks a slot that is padding
 # Vectorised kernels process this many rows together. A remainder could take another code path, with other rounding.
@@ -33,7 +33,7 @@ Slots = NDArray[np.int64]
 def count_slots(declared_examples: int, sampling_probability: float = 1.0) -> int:
     """Return the number of slots for a sample of the declared examples. It is public, and a multiple of `LANES`.
 
-    A sample has more rows than slots with a probability of at most `accounting.OVERFLOW`, and never without sampling.
+    A sample has more rows than slots with a probability of at most `sampled_loss.OVERFLOW`, and never without sampling.
     """
     num_examples = require_positive_integer("declared_examples", declared_examples)
     rate = require_probability("sampling_probability", sampling_probability)

@@ -9,8 +9,7 @@ import struct
 from collections.abc import Iterator
 from pathlib import Path, PurePath
 
-from fedbucket.deployment.runtime.azure_layout import LIBRARY_FOLDER as LIBRARY_FOLDER
-from fedbucket.deployment.runtime.azure_layout import MAX_UNPACKED_BYTES as MAX_UNPACKED_BYTES
+from fedbucket.deployment.runtime.azure_layout import LIBRARY_FOLDER
 from fedbucket.protocol.errors import SettingsError
 
 # Test and header folders are removed only from these large libraries. Other libraries may import a folder with such a

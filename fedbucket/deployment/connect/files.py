@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-from fedbucket.deployment.connect.connection import Connection, Round
+from fedbucket.deployment.connect.connection import Connection
+from fedbucket.deployment.connect.round import Round
 from fedbucket.deployment.connect.weights import check_trained_weights_allowed
 from fedbucket.learners.tasks.weight_file import open_weight_file
 from fedbucket.protocol import keys

@@ -14,11 +14,11 @@ import numpy as np
 
 from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.basis import Block
-from fedbucket.learners.additive.model import class_probabilities
 from fedbucket.learners.additive.nodes import Position
 from fedbucket.learners.additive.state import AdditiveState, AmountState
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import measure_tweedie_loss, read_offsets
+from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats

@@ -16,7 +16,7 @@ from fedbucket.learners.additive.nodes import Term, interpolate_table, terms_of
 from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import predict_values
-from fedbucket.learners.sums.softmax import class_probabilities as class_probabilities
+from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats

@@ -17,8 +17,7 @@ from torch.nn import Module
 
 from fedbucket.learners.neural.keras_models import SEED_NAME
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.tensor_digests import checksum_of, has_values
-from fedbucket.learners.neural.tensor_digests import digest_of as digest_of
+from fedbucket.learners.neural.tensor_digests import checksum_of, digest_of, has_values
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout

@@ -9,20 +9,19 @@ from torch.utils.data import Dataset
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.learners.neural.checks.model_checks import drop_undefined_metrics, require_usable_metrics
+from fedbucket.client.privacy.secret_slots import count_slots, random_slots
 from fedbucket.learners.neural.held_generators import find_generators, list_task_functions, reseed_secretly
 from fedbucket.learners.neural.metrics.all_scores import add_mask_loss
-from fedbucket.learners.neural.metrics.evaluation import predict_groups
+from fedbucket.learners.neural.metrics.evaluation import evaluate, predict_groups
 from fedbucket.learners.neural.metrics.masks import predicts_masks
 from fedbucket.learners.neural.metrics.omissions import collect_omissions
 from fedbucket.learners.neural.metrics.shape_groups import measure_groups
 from fedbucket.learners.neural.model_building import GlobalModels
-from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import evaluate, seed_secretly
+from fedbucket.learners.neural.training import seed_secretly
 from fedbucket.learners.results.scores import GROUPED_METRICS, PIXEL_ACCURACY
-from fedbucket.learners.tasks.code import excuse_failed_metrics
+from fedbucket.learners.tasks.code import drop_undefined_metrics, excuse_failed_metrics, require_usable_metrics
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import MAX_METRICS, Metrics
 from fedbucket.protocol.settings import ClientSettings

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedbucket.learners.results.lenient import as_mapping, as_number
-from fedbucket.learners.results.rounding import format_spent
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.wording import WITHOUT_NOISE, format_compact, join_first_few, series
 
 INCOMPLETE = "The summary lacks its ε, unit or δ, so the privacy guarantee cannot be stated."

@@ -4,10 +4,10 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from fedbucket.learners.results.rounding import format_spent
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.protocol.privacy.promise import state_total_epsilon
+from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import count, format_compact, join_first_few, make_id
 

@@ -10,12 +10,13 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.results.rounding import format_percent, format_spent
+from fedbucket.learners.results.rounding import format_percent
 from fedbucket.learners.tasks.site_steps import MAX_REPEATS, has_unequal_steps
 from fedbucket.protocol.moment_weights import allows_moment_weights, follows_version_2
 from fedbucket.protocol.notices import Notice, list_warning_texts, without_repeats
 from fedbucket.protocol.privacy.absence_cost import describe_absence_cost, describe_needed_approvals
 from fedbucket.protocol.privacy.promise import TotalEpsilon, state_total_epsilon
+from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
 from fedbucket.protocol.settings.private_score import SCORING_ROUNDS

@@ -3,8 +3,9 @@
 import math
 
 from fedbucket.client.ledger.shares import share_of_epsilon
-from fedbucket.learners.results.rounding import format_percent, format_spent, round_epsilon
+from fedbucket.learners.results.rounding import format_percent
 from fedbucket.protocol.privacy.promise import TotalEpsilon
+from fedbucket.protocol.privacy.rounding import format_spent, round_epsilon
 from fedbucket.protocol.settings import Budget, Guarantee
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import STATISTICS_EPSILON, VALIDATION_EPSILON

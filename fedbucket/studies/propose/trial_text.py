@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.privacy import WEAK_EPSILON
-from fedbucket.learners.results.rounding import format_spent, round_epsilon
 from fedbucket.learners.tasks.score_results import summarise_scoring
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.privacy.rounding import format_spent, round_epsilon
 from fedbucket.protocol.privacy.statement import NO_PRIVACY
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.tables.cohort import describe_criteria

@@ -4,8 +4,9 @@ from flask import Blueprint, Flask, Response, render_template, request
 from jinja2 import ChoiceLoader, PackageLoader, StrictUndefined
 from werkzeug.exceptions import HTTPException
 
-from fedbucket.learners.results.rounding import format_percent, format_spent
+from fedbucket.learners.results.rounding import format_percent
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, NotFound, StoreError
+from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.reports.render.page import keep_whole
 from fedbucket.studies.budget.budget_text import format_epsilon, format_left
 from fedbucket.ui.console import comparison, coordinator, member, new_study, personalization, scoring, study

@@ -8,17 +8,10 @@ import pytest
 from dp_accounting.pld import PLDAccountant
 from mpmath import mp
 
-from fedbucket.client.privacy import accounting
-from fedbucket.client.privacy.accounting import (
-    GaussianRelease,
-    SampledSteps,
-    calibrate_multiplier,
-    calibrate_sampled,
-    compose,
-    epsilon,
-)
+from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps, compose, epsilon
 from fedbucket.protocol.privacy import sampled_loss
 from fedbucket.protocol.privacy.guarantee import gaussian_delta, gaussian_epsilon
+from fedbucket.protocol.privacy.sampled_loss import calibrate_multiplier, calibrate_sampled, share_accountant_cache
 
 
 def pld_epsilon(events, delta, relation=dp_accounting.NeighboringRelation.ADD_OR_REMOVE_ONE):
@@ -219,7 +212,7 @@ def test_a_probability_above_one_and_a_delta_of_one_are_refused():
 
 def test_accountant_results_are_cached_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     event = SampledSteps(0.25, 2.0, 3)
-    accounting.share_accountant_cache(tmp_path / "accounting.txt")
+    share_accountant_cache(tmp_path / "accounting.txt")
     try:
         spent = epsilon([event], 1e-5)
         sampled_loss.pld_epsilon.cache_clear()

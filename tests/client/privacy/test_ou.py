@@ -13,9 +13,10 @@ from dp_accounting.rdp import rdp_privacy_accountant
 from mpmath import mp
 from scipy.stats import kstest, norm
 
-from fedbucket.client.privacy.accounting import GaussianRelease, calibrate_multiplier, epsilon
+from fedbucket.client.privacy.accounting import GaussianRelease, epsilon
 from fedbucket.client.privacy.lattice import release
 from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate, release_scale
+from fedbucket.protocol.privacy.sampled_loss import calibrate_multiplier
 
 
 def euler_maruyama(process, start, steps, paths, generator):

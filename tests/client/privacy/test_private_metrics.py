@@ -17,10 +17,10 @@ from torch.utils.data import TensorDataset
 
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.client.privacy.secret_slots import random_slots
 from fedbucket.client.update import Learned
-from fedbucket.learners.neural.per_example.slots import random_slots
+from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import task_of
-from fedbucket.learners.neural.training import count_correct
 from fedbucket.protocol.errors import ConsentRefused, SettingsError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout

@@ -9,7 +9,8 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from fedbucket.deployment.cloud.azure_libraries import LIBRARY_FOLDER, list_library_files, strip_symbols
+from fedbucket.deployment.cloud.azure_libraries import list_library_files, strip_symbols
+from fedbucket.deployment.runtime.azure_layout import LIBRARY_FOLDER
 from fedbucket.protocol.errors import SettingsError
 from tests.support.deployment.packages import RUNS as TORCH_RUNTIME_FILES
 from tests.support.deployment.packages import run_package, write_large_files

@@ -8,10 +8,11 @@ import torch
 from torch import nn
 
 import fedbucket
+from fedbucket.client.privacy.secret_slots import count_slots, random_slots
 from fedbucket.learners.neural.checks.site_checks import check_site
 from fedbucket.learners.neural.per_example.general_path import GeneralPath
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser
-from fedbucket.learners.neural.per_example.slots import count_slots, fill_slots, random_slots
+from fedbucket.learners.neural.per_example.slots import fill_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol.errors import FedbucketError, UnsupportedModel

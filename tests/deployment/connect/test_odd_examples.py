@@ -6,9 +6,9 @@ import torch
 from torch import nn
 
 import fedbucket
+from fedbucket.client.privacy.secret_slots import count_slots, random_slots
 from fedbucket.learners.neural.checks.site_checks import check_site
 from fedbucket.learners.neural.local_training import LocalTraining
-from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol.errors import TaskError, UnsupportedModel

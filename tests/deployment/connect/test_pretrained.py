@@ -14,7 +14,7 @@ from fedbucket.learners.tasks.tensor_roles import count_noised_weights
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.start import given_model
+from fedbucket.studies.propose.start import first_model
 from tests.support.federations.connected import EXAMPLES
 from tests.support.federations.tuned import tuned_settings
 
@@ -36,7 +36,7 @@ def plan(folder, model, changes=None, **options):
     """Return a new study's settings and its model 0."""
     file = fedbucket.new_from_model(folder / "study", model, EXAMPLES, **options)
     settings = read_federation(file, changes)
-    return settings, given_model(file.with_name("initial.safetensors"), settings)
+    return settings, first_model(None, settings, file.with_name("initial.safetensors"))
 
 
 def read_plan(model, name):

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from fedbucket.client.attempts import attempting, begin_attempt, has_failed
-from fedbucket.deployment.cloud.azure_libraries import LIBRARY_FOLDER
+from fedbucket.deployment.runtime.azure_layout import LIBRARY_FOLDER
 from fedbucket.deployment.runtime.readiness import check_header
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AccessDenied, StoreUnavailable, TaskError

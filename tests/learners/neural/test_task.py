@@ -11,8 +11,9 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from fedbucket.learners.neural.metrics.evaluation import evaluate
 from fedbucket.learners.neural.task import load_task
-from fedbucket.learners.neural.training import evaluate, fit
+from fedbucket.learners.neural.training import fit
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import TASK, task, write_data, write_task

@@ -11,8 +11,10 @@ from numpy.typing import NDArray
 from torch.nn import BatchNorm1d, Dropout, Linear, Module, Sequential
 from torch.utils.data import TensorDataset
 
+from fedbucket.learners.neural.metrics.evaluation import evaluate
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import derive_seed, evaluate, fit, seed_secretly
+from fedbucket.learners.neural.training import fit, seed_secretly
+from fedbucket.learners.tasks.code import derive_seed
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import task
 

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from fedbucket.learners.results import rounding
 from fedbucket.learners.results.flow import add_counts
 from fedbucket.learners.results.intervals import estimate_from_bounds, estimate_from_sd
+from fedbucket.protocol.privacy.rounding import format_spent
 
 
 def plain(text):
@@ -86,8 +87,8 @@ def test_a_p_value_has_three_decimals_below_a_tenth(p, expected):
 
 
 def test_a_computed_epsilon_is_rounded_up():
-    assert [rounding.format_spent(epsilon) for epsilon in (6.11, 6.2)] == ["6.2", "6.2"]
-    assert [rounding.format_spent(epsilon) for epsilon in (0, 0.02944, 0.1)] == ["0.0", "0.0295", "0.1"]
+    assert [format_spent(epsilon) for epsilon in (6.11, 6.2)] == ["6.2", "6.2"]
+    assert [format_spent(epsilon) for epsilon in (0, 0.02944, 0.1)] == ["0.0", "0.0295", "0.1"]
 
 
 def test_total_covers_despite_parts_clipped_at_zero(generator):

@@ -16,7 +16,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Agreement, ClientSettings
 from fedbucket.protocol.sums import SUM
 from fedbucket.studies.check.table_check import check_table, describe_findings
-from fedbucket.studies.propose.start import first_table_model
+from fedbucket.studies.propose.start import first_model
 from fedbucket.tables.checks.fitness import assess
 from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
 
@@ -63,7 +63,7 @@ def send(site, round_=0):
         agreement,
         study,
         round_,
-        first_table_model(study),
+        first_model(None, study),
         mechanism=None,
         checkpointer=None,
         is_first=False,

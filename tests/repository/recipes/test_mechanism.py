@@ -33,7 +33,8 @@ MECHANISM = '''"""Gaussian noise on the clipped difference."""
 
 import math
 
-from fedbucket.client.privacy.accounting import GaussianRelease, calibrate_multiplier
+from fedbucket.client.privacy.accounting import GaussianRelease
+from fedbucket.protocol.privacy.sampled_loss import calibrate_multiplier
 from fedbucket.client.privacy.clipping import clip_l2
 from fedbucket.client.privacy.lattice import padded_sensitivity, check_fits_lattice, release_tensors
 from fedbucket.client.privacy.mechanisms.mechanism import Mechanism

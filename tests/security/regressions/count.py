@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.per_example.slots import Slots
+from fedbucket.client.privacy.secret_slots import Slots
+from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import count_correct
 from tests.security.regressions.neighbours import compare_neighbours
 
 TASK = Task(Path("task.py"), SimpleNamespace())  # type: ignore[arg-type]

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedbucket.learners.neural.per_example.slots import Slots, count_slots, random_slots
+from fedbucket.client.privacy.secret_slots import Slots, count_slots, random_slots
 from tests.support.neural.clipped import ordered_slots, slots_without_row
 from tests.support.neural.position_search import adversarial_case
 from tests.support.neural.uneven import uneven_rounding

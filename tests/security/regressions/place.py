@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from fedbucket.learners.neural.per_example.slots import Slots
+from fedbucket.client.privacy.secret_slots import Slots
 from fedbucket.learners.neural.privacy.private_steps import one_step
 from tests.security.regressions.neighbours import compare_neighbours
 

@@ -16,7 +16,7 @@ from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.settings import Budget
 from fedbucket.reports.runs.watch import status_of
 from fedbucket.studies.monitor.status_text import status_table
-from fedbucket.studies.propose.start import first_table_model
+from fedbucket.studies.propose.start import first_model
 from tests.support.data.tables import PATIENTS, PRIVACY, schema
 from tests.support.settings import CLIENTS
 from tests.support.studies.consortium import MASKED, Consortium
@@ -31,7 +31,7 @@ def approve_partly(consortium, settings, rounds):
 def table_study():
     consortium = Consortium(budget=Budget(unit="example", adjacency="add-or-remove", epsilon=9.0, delta=1e-5))
     settings = consortium.settings(privacy=PRIVACY, table=schema(PATIENTS), terms={"task_sha256": None})
-    propose(consortium.bucket, settings, first_table_model(settings))
+    propose(consortium.bucket, settings, first_model(None, settings))
     return consortium, settings
 
 

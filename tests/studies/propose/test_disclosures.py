@@ -8,8 +8,8 @@ from torch import nn
 
 import fedbucket
 from fedbucket.client.masking.private_key import new_key
-from fedbucket.learners.results.rounding import format_spent
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.reports.content.study_notices import add_study_notices, list_study_notices
 from fedbucket.studies.propose.disclosure import list_public_facts
 from fedbucket.studies.propose.trial_text import describe_draft_privacy, drop_default_warning

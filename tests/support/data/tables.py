@@ -17,7 +17,7 @@ from fedbucket.protocol.public import newest_model
 from fedbucket.protocol.settings import FederationSettings, Table, validate
 from fedbucket.protocol.stores import ANY_SIZE
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.start import first_table_model
+from fedbucket.studies.propose.start import first_model
 from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.federations.federation import Federation
 from tests.support.federations.masked import key_of
@@ -138,7 +138,7 @@ class TableFederation(Federation):
         return replace(client, settings=settings, learn=learn, open_key=lambda _: key_of(name))
 
     def start(self):
-        parent_rounds.start(self.parent_bucket, self.settings, first_table_model(self.settings))
+        parent_rounds.start(self.parent_bucket, self.settings, first_model(None, self.settings))
         return self
 
     def state(self, round_=None):

@@ -18,9 +18,9 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.per_example.slots import Slots, count_slots, random_slots
+from fedbucket.client.privacy.secret_slots import Slots, count_slots, random_slots
+from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import count_correct
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, slots_without_row, use_float32_sums
 from tests.support.neural.position_models import BODIES
 from tests.support.neural.uneven import uneven_rounding

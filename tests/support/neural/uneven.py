@@ -12,8 +12,9 @@ import pytest
 import torch
 from torch import Tensor
 
+from fedbucket.client.privacy.secret_slots import Slots
 from fedbucket.learners.neural.per_example import clipped_sum
-from fedbucket.learners.neural.per_example.slots import Slots, fill_slots
+from fedbucket.learners.neural.per_example.slots import fill_slots
 from fedbucket.learners.neural.privacy import correct_count
 
 

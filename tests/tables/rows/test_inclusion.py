@@ -17,7 +17,7 @@ from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.settings import ClientSettings, validate
 from fedbucket.protocol.sums import SUM
 from fedbucket.studies.check.table_check import check_table, describe_findings
-from fedbucket.studies.propose.start import first_table_model
+from fedbucket.studies.propose.start import first_model
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import parse_block, read_split
 from fedbucket.tables.rows.encoding import read_rows
@@ -177,7 +177,7 @@ def set_up_site(folder, min_rows, privacy, **table):
     )
 
     def send(round_):
-        model = first_table_model(settings)
+        model = first_model(None, settings)
         assignment = Assignment(client.agreement[0], settings, round_, model, None, NO_CHECKPOINTS)
         return TableSums(client, folder, None)(assignment).difference[SUM]
 

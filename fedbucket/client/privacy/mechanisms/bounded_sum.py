@@ -4,13 +4,14 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from fedbucket.client.privacy.accounting import SAFETY_FACTOR, GaussianRelease
+from fedbucket.client.privacy.accounting import GaussianRelease
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity, release_tensors
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate
 from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.privacy.sampled_loss import SAFETY_FACTOR
 from fedbucket.protocol.settings import FederationSettings, Guarantee, OrnsteinUhlenbeckPrivacy
 from fedbucket.protocol.sums import SumRound, max_noiseless_sum_norm, sum_multiplier, sum_sensitivity
 

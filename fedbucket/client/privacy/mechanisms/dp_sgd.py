@@ -8,14 +8,15 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.client.privacy.accounting import SampledSteps, calibrate_sampled
+from fedbucket.client.privacy.accounting import SampledSteps
 from fedbucket.client.privacy.clipping import clip_l2
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.protocol.masking.numbers import masked_bound, weight_of
+from fedbucket.protocol.privacy.sampled_loss import calibrate_sampled
 from fedbucket.protocol.settings import DpSgdPrivacy, FederationSettings
-from fedbucket.protocol.settings.privacy import count_steps as count_steps
+from fedbucket.protocol.settings.privacy import count_steps
 
 log = logging.getLogger(__name__)
 

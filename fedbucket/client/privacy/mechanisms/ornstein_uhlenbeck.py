@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.client.privacy.accounting import SAFETY_FACTOR, GaussianRelease, PrivacyEvent, SampledSteps
+from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, SampledSteps
 from fedbucket.client.privacy.clipping import clip_l2
 from fedbucket.client.privacy.disposable import Disposable, take_tensors
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity, release, release_tensors
@@ -25,6 +25,7 @@ from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate, release_sc
 from fedbucket.protocol.masking.numbers import count_honest_clients, fixed_point_of, weight_of
 from fedbucket.protocol.privacy.guarantee import gaussian_mu, release_multiplier
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.privacy.sampled_loss import SAFETY_FACTOR
 from fedbucket.protocol.settings import FederationSettings, OrnsteinUhlenbeckPrivacy
 
 log = logging.getLogger(__name__)

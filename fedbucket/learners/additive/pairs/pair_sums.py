@@ -24,13 +24,14 @@ from fedbucket.learners.additive.fit_sums import (
     scale_amounts,
     standardize,
 )
-from fedbucket.learners.additive.model import class_probabilities, read_pairs
+from fedbucket.learners.additive.model import read_pairs
 from fedbucket.learners.additive.nodes import Position, Term, interpolate_table
 from fedbucket.learners.additive.pairs.pair_basis import SCREENED, WIDTH, count_features, count_pairs
 from fedbucket.learners.additive.site_effects import SITE
 from fedbucket.learners.additive.state import PairState
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import measure_tweedie_loss
+from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats

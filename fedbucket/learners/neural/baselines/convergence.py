@@ -15,7 +15,8 @@ from fedbucket.learners.neural.frozen_weights import list_frozen
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.privacy.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import derive_seed, fit
+from fedbucket.learners.neural.training import fit
+from fedbucket.learners.tasks.code import derive_seed
 from fedbucket.protocol.errors import TrainingPaused
 from fedbucket.protocol.settings import DpSgdPrivacy, FedAdaptive, FederationSettings, TrainSettings
 

@@ -6,8 +6,6 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.tasks.code import drop_undefined_metrics as drop_undefined_metrics
-from fedbucket.learners.tasks.code import require_usable_metrics as require_usable_metrics
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 

@@ -25,6 +25,7 @@ from torch.nn import Module
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT, count_slots
 from fedbucket.learners.neural.checks.input_checks import check_standardize, note_large_inputs, note_large_targets
 from fedbucket.learners.neural.checks.loss_checks import check_loss, explaining_shapes
 from fedbucket.learners.neural.checks.state_checks import (
@@ -61,13 +62,13 @@ from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row,
 from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.learners.neural.per_example.non_raising import INVALID_VALUES
 from fedbucket.learners.neural.per_example.path_choice import PathChooser, has_no_inputs
-from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, count_slots
 from fedbucket.learners.neural.per_example.synthetic_rows import vary_synthetic_rows
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.private_training import private_rows
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import derive_seed, digest
+from fedbucket.learners.neural.training import digest
 from fedbucket.learners.neural.weights import list_floating
+from fedbucket.learners.tasks.code import derive_seed
 from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.visible import escape_invisible

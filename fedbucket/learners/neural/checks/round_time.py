@@ -19,12 +19,12 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.preflight import RoundTime
 from fedbucket.client.privacy.lattice import release
 from fedbucket.client.privacy.noise import system_normals
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT, count_slots
 from fedbucket.learners.neural.accumulation import limit_micro_batch
 from fedbucket.learners.neural.frozen_weights import list_frozen
 from fedbucket.learners.neural.model_building import build_trial_model
 from fedbucket.learners.neural.per_example.lazy_rows import bind_rows
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
-from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, count_slots
 from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import digest_of

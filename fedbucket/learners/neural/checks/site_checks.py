@@ -16,12 +16,13 @@ from fedbucket.learners.neural.checks.data_checks import describe_common_mismatc
 from fedbucket.learners.neural.checks.examples import NoExamples, list_data_warnings, require_stable_split
 from fedbucket.learners.neural.checks.model_checks import check_declared_rows
 from fedbucket.learners.neural.checks.preflight import check_order, check_own_training, check_rows, check_task
-from fedbucket.learners.neural.frozen_weights import digest_of, list_frozen
+from fedbucket.learners.neural.frozen_weights import list_frozen
 from fedbucket.learners.neural.peft.peft_export import warn_of_failing_export
 from fedbucket.learners.neural.peft.peft_models import has_adapter
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.private_training import check_model_for_privacy
 from fedbucket.learners.neural.task import Task, take_first
+from fedbucket.learners.neural.tensor_digests import digest_of
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 

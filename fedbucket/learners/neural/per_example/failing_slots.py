@@ -10,7 +10,7 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT, Slots
 from fedbucket.protocol.errors import UnsupportedModel
 
 Result = TypeVar("Result")

@@ -11,15 +11,16 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from fedbucket.client.privacy.accounting import GaussianRelease, calibrate_multiplier, calibrate_sampled, epsilon
-from fedbucket.client.privacy.mechanisms.dp_sgd import count_steps
+from fedbucket.client.privacy.accounting import GaussianRelease, epsilon
 from fedbucket.client.privacy.ou import DEFAULT_THETA, DEFAULT_TIME, calibrate
 from fedbucket.client.privacy.step_noise import StepNoise
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.checks import require_positive
 from fedbucket.protocol.privacy.guarantee import format_guarantee, gaussian_epsilon
+from fedbucket.protocol.privacy.sampled_loss import calibrate_multiplier, calibrate_sampled
 from fedbucket.protocol.privacy.sensitivity import client_sensitivity, one_step_sensitivity
 from fedbucket.protocol.settings import MAX_ROUNDS
+from fedbucket.protocol.settings.privacy import count_steps
 from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, min_honest_clients
 from fedbucket.ui.cli.terminal import plain_errors
 

@@ -19,7 +19,7 @@ from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.metrics.all_scores import score_constant
 from fedbucket.learners.neural.metrics.evaluation import evaluate, predictions
 from fedbucket.learners.neural.metrics.scoring import score
-from fedbucket.learners.neural.training import count_correct
+from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.protocol.errors import SettingsError, TaskError
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, train_rounds, trainer
 

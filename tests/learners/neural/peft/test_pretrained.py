@@ -12,7 +12,7 @@ from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.start import given_model
+from fedbucket.studies.propose.start import first_model
 from fedbucket.ui.cli import main
 from tests.support.neural.tasks import final_metrics, make_task, study, train_rounds
 
@@ -78,7 +78,7 @@ def test_private_adapter_loads_in_peft_and_in_a_federation(tmp_path):
     with pytest.raises(TaskError, match=r"lora_alpha is 8, model\(\) has 4"):
         first_model_of(write_task(tmp_path, alpha=4), settings, adapter)
     with pytest.raises(InvalidTensorFile, match="--task"):
-        given_model(adapter, settings)  # loads the weights without a task
+        first_model(None, settings, adapter)  # loads the weights without a task
 
 
 def test_a_head_beside_the_adapter_is_exported_and_loaded_too(tmp_path):

@@ -16,9 +16,9 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from fedbucket.client.privacy.secret_slots import random_slots
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, UnsupportedModel
 from fedbucket.learners.neural.per_example.layer_hooks import find_layers
-from fedbucket.learners.neural.per_example.slots import random_slots
 from tests.security.regressions.count import correct_count
 from tests.support.neural.clipped import (
     clipped_gradient_sum,

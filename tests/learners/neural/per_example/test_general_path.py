@@ -16,12 +16,12 @@ from torch import nn
 from torch.nn import functional
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.per_example.general_path import GeneralPath
 from fedbucket.learners.neural.per_example.lazy_rows import LazyClippedGradients, LazyRows
 from fedbucket.learners.neural.per_example.model_state import ModelState
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained, is_typical_length
-from fedbucket.learners.neural.per_example.slots import PADDING_SLOT
 from fedbucket.protocol.errors import TrainingPaused, UnsupportedModel
 from tests.support.neural.clipped import PausesOnce
 from tests.support.neural.tasks import assignment, make_task, study, trainer

@@ -13,11 +13,11 @@ from torch.utils.data import TensorDataset, default_collate
 
 from fedbucket import Standardize
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.learners.neural.checks.examples import NoExamples
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.per_example.lazy_rows import LazyRows, bind_rows, split_stacked
 from fedbucket.learners.neural.per_example.non_raising import ValueCheck, nan_instead_of_errors
-from fedbucket.learners.neural.per_example.slots import PADDING_SLOT
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from tests.support.neural.tasks import assignment, make_task, study, trainer
 

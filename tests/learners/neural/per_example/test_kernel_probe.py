@@ -15,8 +15,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.learners.neural.per_example import clipped_sum, kernel_probe
-from fedbucket.learners.neural.per_example.slots import PADDING_SLOT
 from fedbucket.learners.neural.privacy import correct_count
 from fedbucket.learners.neural.task import Task
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, slots_without_row

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional
 
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT, random_slots
 from fedbucket.learners.neural.data.structures import group_rows
 from fedbucket.learners.neural.per_example import float32_sum
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
 from fedbucket.learners.neural.per_example.lazy_rows import LazyClippedGradients, LazyRows
-from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, random_slots
 
 CLIP = 0.5
 

@@ -14,16 +14,11 @@ import pytest
 import torch
 from scipy.stats import binom, chisquare
 
-from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import system_uniforms
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT, count_slots, random_slots
 from fedbucket.learners.neural.per_example.failing_slots import run_without_failures
-from fedbucket.learners.neural.per_example.slots import (
-    PADDING_SLOT,
-    count_slots,
-    fill_slots,
-    micro_batches,
-    random_slots,
-)
+from fedbucket.learners.neural.per_example.slots import fill_slots, micro_batches
+from fedbucket.protocol.privacy.sampled_loss import OVERFLOW
 
 
 def test_each_row_has_one_slot_and_the_rest_is_padding():

@@ -11,9 +11,9 @@ from torch import nn
 from torch.nn import functional
 
 from fedbucket.client.privacy.audit import audit
+from fedbucket.client.privacy.secret_slots import count_slots
 from fedbucket.learners.neural.per_example.clipped_sum import UnsupportedModel
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
-from fedbucket.learners.neural.per_example.slots import count_slots
 from fedbucket.learners.neural.privacy import private_steps
 from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd, one_step
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots
