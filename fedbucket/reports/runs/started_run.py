@@ -6,11 +6,13 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import RetiredStudy
 from fedbucket.protocol.keys import FEDERATION
 from fedbucket.protocol.public import find_settings
 from fedbucket.protocol.settings import FederationSettings, read_toml
-from fedbucket.protocol.settings.retired import require_current_methods
+from fedbucket.protocol.settings.retired import LAST_RELEASE, list_retired
 from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.wording import series
 
 _MAX_NAME_LENGTH = 100  # characters of a folder's name; file systems allow about 255 bytes
 
@@ -27,8 +29,16 @@ def choose_run_path(federation: str, changes: Mapping[str, Any]) -> Path:
 def find_run_to_resume(draft: Path, out: Path | None, changes: Mapping[str, Any] | None) -> FederationSettings | None:
     """Return the result of `find_started_run`; raises RetiredStudy if that run has a retired method."""
     started = find_started_run(draft, out, changes)
-    if started is not None:
-        require_current_methods(started)
+    if started is None:
+        return None
+    retired = list_retired(started)
+    if retired:
+        path = out or choose_run_path(started.name, changes or {})
+        raise RetiredStudy(
+            f"{path} holds a run with a retired method ({series([str(method) for method in retired])}), which only "
+            f"fedbucket {LAST_RELEASE} resumes or verifies. To run this draft with today's method, choose another "
+            "folder with --out. If that run has charged real ledgers, give the study another name instead"
+        )
     return started
 
 
