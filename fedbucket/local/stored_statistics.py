@@ -1,44 +1,45 @@
 """Find the statistics that a run folder already holds, so that repeating `fedbucket statistics` charges nothing.
 
-A statistics study is named after a digest of its settings, methods included. The same request therefore gets another
-name once the methods of its draft have changed.
+A statistics study is named after a digest of its settings. The same request therefore gets another name once the
+methods of its draft have changed, or once its own result has replaced the draft's learned ranges and levels.
 """
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fedbucket.learners.statistics.estimates import Counting, count_error
-from fedbucket.protocol import shell
+from fedbucket.protocol import keys, shell
 from fedbucket.protocol.errors import NotFound, RunStopped
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings, flatten_settings
 from fedbucket.protocol.settings.current_methods import METHOD_SETTINGS
-from fedbucket.protocol.settings.retired import list_retired
+from fedbucket.protocol.settings.retired import LAST_RELEASE, list_retired
+from fedbucket.protocol.stores import exists
 from fedbucket.reports.runs.folder import RunFolder
 
+_SPEND_AGAIN = "To spend ε again, move that folder elsewhere, and repeat this command"
 
-def find_stored_study(home: Path, variants: Sequence[Counting]) -> Counting | None:
-    """Return the study in `home` that is one of `variants`, apart from its methods; None if there is none.
 
-    Raises:
-        RunStopped: that study is private and has a retired method.
-    """
-    for variant in variants:
-        if (home / variant.settings.name).exists():
-            return variant
-    for stored in _read_studies(home, variants[0].settings.name):
-        for variant in variants:
-            if _without_methods(stored) != _without_methods(variant.settings):
-                continue
-            if not list_retired(stored):
-                return replace(variant, settings=stored, error=count_error(stored))
-            if stored.uses_dp:  # exact statistics cost no budget
-                raise RunStopped(_describe_retired(home / stored.name))
+def find_stored_study(home: Path, planned: FederationSettings) -> FederationSettings | None:
+    """Return the study in `home` that is the planned one apart from its methods, and can be opened or resumed."""
+    if (home / planned.name).exists():
+        return planned
+    for stored in _read_studies(home, planned.name):
+        if not list_retired(stored) and _describe_request(stored) == _describe_request(planned):
+            return stored
     return None
+
+
+def require_new_request(home: Path, variants: Sequence[FederationSettings]) -> None:
+    """Raise RunStopped if a study in `home` has already spent ε on a request, which is any of `variants`."""
+    for stored in _read_studies(home, variants[0].name):
+        assert stored.table is not None, "statistics have a schema"
+        learned = stored.table.learned
+        request = _describe_request(stored, learned)
+        if stored.uses_dp and any(_describe_request(variant, learned) == request for variant in variants):
+            raise RunStopped(_explain_stop(RunFolder(home / stored.name), stored))
 
 
 def _read_studies(home: Path, name: str) -> Iterator[FederationSettings]:
@@ -49,14 +50,18 @@ def _read_studies(home: Path, name: str) -> Iterator[FederationSettings]:
             yield read_settings(RunFolder(folder).parent, folder.name)
 
 
-def _without_methods(settings: FederationSettings) -> dict[str, Any]:
+def _describe_request(settings: FederationSettings, learned: Collection[str] = ()) -> dict[str, Any]:
+    """Return a study's settings by path, without its name, its methods, and the values of the `learned` columns."""
+    omitted = {"name", *METHOD_SETTINGS}
+    for column in learned:
+        omitted |= {"table.learned", f"table.columns.{column}.range", f"table.columns.{column}.levels"}
     by_path = flatten_settings(json.loads(settings.to_bytes()))
-    return {path: value for path, value in by_path.items() if path not in ("name", *METHOD_SETTINGS)}
+    return {path: value for path, value in by_path.items() if path not in omitted}
 
 
-def _describe_retired(folder: Path) -> str:
-    return (
-        f"{folder} already holds these statistics, by a retired method, so nothing was charged. "
-        f"`fedbucket report {shell.quote(str(folder))}` shows them. "
-        "To spend ε again on today's method, move that folder elsewhere, and repeat this command"
-    )
+def _explain_stop(run: RunFolder, stored: FederationSettings) -> str:
+    if exists(run.parent, str(keys.Finished(stored.name))):
+        report = f"`fedbucket report {shell.quote(str(run.path))}`"
+        return f"nothing was charged: {run.path} already holds these statistics, which {report} shows. {_SPEND_AGAIN}"
+    finisher = f"fedbucket {LAST_RELEASE}" if list_retired(stored) else "the draft with which they began"
+    return f"nothing was charged: {run.path} holds these statistics unfinished, and needs {finisher}. {_SPEND_AGAIN}"

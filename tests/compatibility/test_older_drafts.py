@@ -134,8 +134,25 @@ def test_repeated_statistics_of_a_retired_method_charge_nothing(commands):
     assert f"`fedbucket report {stored.resolve()}`" in refusal
     current("report", stored)
 
+    next(stored.rglob("finished.json")).unlink()
+    assert "unfinished, and needs fedbucket 0.12.0" in current("statistics", DRAFT, expected=1)
+
     shutil.move(stored, "elsewhere")
     current("statistics", DRAFT)
+    assert len(read_files("runs/study/private")) > len(ledgers)
+
+
+def test_statistics_that_have_replaced_the_learned_ranges_are_not_repeated(commands):
+    released, current = commands
+    released("new", "study", "--model", "logistic", "--from", *FILES)
+    drafted = DRAFT.read_text()
+    released("statistics", DRAFT, "--epsilon", 2)
+    assert DRAFT.read_text() != drafted
+    ledgers = read_files("runs/study/private")
+
+    assert "already holds these statistics" in current("statistics", DRAFT, "--epsilon", 2, expected=1)
+    assert read_files("runs/study/private") == ledgers
+    current("statistics", DRAFT, "--by", "route")
     assert len(read_files("runs/study/private")) > len(ledgers)
 
 
