@@ -21,6 +21,7 @@ from fedbucket.learners.prediction.table_model import TableModel, list_site_warn
 from fedbucket.protocol.errors import SettingsError, TaskError, UnusableInput
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.runs.result import Result
+from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
@@ -144,7 +145,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         try:
             study = new(frame, task=task, **arguments)
             run = study.run(baselines=False, quiet=True)
-            self.model_ = run.model()
+            self.model_ = find_table_model(run.place)  # `run.model()` gives a network as a PyTorch module
             self.result_ = run.result
             self.sites_ = study.sites
             self.model_.require_fitted("the model")

@@ -90,12 +90,13 @@ def test_a_pickle_keeps_a_survival_models_horizon_and_site(rows):
     assert reload(estimator).model_.notices == estimator.model_.notices
 
 
-def test_a_pickle_keeps_a_network(rows, tmp_path):
-    study = fedbucket.new(rows, site="site", target="ill", model="mlp", privacy=False)
-    study.run(out=tmp_path / "run", changes={"rounds": 2}, baselines=False, quiet=True)
-    estimator = fedbucket.FederatedClassifier.from_model(fedbucket.load(tmp_path / "run/model.safetensors"))
+def test_a_pickle_keeps_a_network(rows):
+    inputs = rows[[AGE]]
+    estimator = fedbucket.FederatedClassifier(model="mlp").fit(inputs, rows.ill, sites=rows.site)
+    assert estimator.score(inputs, rows.ill) > 0.7
+    assert "comparison" not in reload(estimator).result_.tables
     assert list_own_names(estimator) == ["fedbucket", "FederatedClassifier"]
-    np.testing.assert_array_equal(reload(estimator).predict_proba(rows), estimator.predict_proba(rows))
+    np.testing.assert_array_equal(reload(estimator).predict_proba(inputs), estimator.predict_proba(inputs))
 
 
 def test_a_pickle_of_a_newer_format_is_refused():
