@@ -87,13 +87,13 @@ def _remove_own_modules() -> dict[str, ModuleType]:
 @contextmanager
 def _replacing_own_modules() -> Iterator[None]:
     """Within this context, imports of fedbucket give `_Stored` classes. joblib has no other way to replace a class."""
-    importer = _StoredModules()
+    real_importers = sys.meta_path
     real_modules = _remove_own_modules()
-    sys.meta_path.insert(0, importer)
+    sys.meta_path = [_StoredModules(), *real_importers]
     try:
         yield
     finally:
-        sys.meta_path.remove(importer)
+        sys.meta_path = real_importers
         _remove_own_modules()
         sys.modules.update(real_modules)
 
