@@ -13,7 +13,7 @@ import pytest
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.records import Best
 from fedbucket.protocol.settings import read_federation
-from tests.support.deployment.finished_client import deploy, without_torch
+from tests.support.deployment.finished_client import deploy, hold_out_as_the_run, without_torch
 from tests.support.learners.table_studies import cli, run_predict
 
 pytestmark = pytest.mark.lengthy
@@ -70,7 +70,8 @@ def test_a_model_that_cannot_be_saved_is_reported(trained, tmp_path, caplog):
     assert "was not saved" in caplog.text
 
 
-def test_client_evaluate_agrees_with_the_local_run(trained, tmp_path):
+def test_client_evaluate_agrees_with_the_local_run(trained, tmp_path, monkeypatch):
+    hold_out_as_the_run(monkeypatch)
     evaluation = json.loads(cli("client", "evaluate", deploy(trained(), tmp_path), "--json").stdout)
     expected = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]
     assert evaluation.keys() >= {

@@ -9,6 +9,7 @@ import onnxruntime
 import pytest
 
 import fedbucket
+from tests.compatibility.make_fixtures import open_fixture
 from tests.support.learners.table_studies import cli, outputs, run_predict, write_study, write_table
 from tests.support.studies.named_tables import Network
 
@@ -63,12 +64,14 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
 
 
 @pytest.mark.lengthy
-def test_a_declaration_that_version_1_ignores_is_reported(trained, awkward, tmp_path):
-    """`trained()` is the run folder of a study with `version = 1`, and `awkward` is a table to predict for."""
-    client = tmp_path / "site.toml"
-    client.write_text((trained().parents[1] / "study/clients/a.toml").read_text() + DECLARED)
-    assert "is not applied" in cli("predict", trained(), awkward, "--client", client).stderr
-    assert "is not applied" in cli("export", trained(), "--to", "onnx", "--out", tmp_path, "--client", client).stderr
+def test_a_declaration_that_version_1_ignores_is_reported(tmp_path, monkeypatch):
+    with open_fixture("857a6ba/masked") as content:  # a stored study with `version = 1`
+        content.extractall(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    client = tmp_path / "study/clients/hospital-a.toml"
+    client.write_text(client.read_text() + '[file]\nmissing = ["-999"]\n')
+    assert "is not applied" in cli("predict", "run", "hospital-a.csv", "--client", client).stderr
+    assert "is not applied" in cli("export", "run", "--to", "onnx", "--out", "model.onnx", "--client", client).stderr
 
 
 @pytest.mark.lengthy

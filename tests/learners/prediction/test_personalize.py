@@ -22,7 +22,7 @@ from fedbucket.protocol.settings import read_federation
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.studies.evaluate.personalization import require_personalizable
 from fedbucket.ui.cli.output.results import results_in_words
-from tests.support.deployment.finished_client import deploy, without_torch
+from tests.support.deployment.finished_client import deploy, hold_out_as_the_run, without_torch
 from tests.support.learners.table_studies import cli, outputs, rows, run_predict, write_study, write_table
 
 PRIVACY_NOTICE = "NOT covered by differential privacy"
@@ -55,6 +55,12 @@ def test_personalize_writes_one_private_file_without_torch(trained, tmp_path):
     additive = fedbucket.load(saved).predictor.additive
     # `mass` holds the estimated rows at each knot, so its sum over one input is the number of rows that were fitted.
     assert additive.mass[additive.terms[0].nodes].sum() == pytest.approx(1500, rel=0.05)
+
+
+@pytest.mark.lengthy
+def test_personalize_agrees_with_the_local_run(trained, tmp_path, monkeypatch):
+    hold_out_as_the_run(monkeypatch)
+    result = json.loads(cli("client", "personalize", deploy(trained(), tmp_path), "--json").stdout)
     in_run = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]["metrics"]
     for model in ("federated", "personalized"):
         assert result["metrics"][model] == pytest.approx(in_run[model])
@@ -107,7 +113,7 @@ def test_model_without_a_schema_keeps_the_privacy_notice(trained, tmp_path):
     client.write_text(client.read_text().replace('"table"', '"task.py"'))
     shutil.copy(BUILT_IN["table"], tmp_path / "task.py")
     cli("client", "personalize", client, "--run", run, "--out", file)
-    settings = run.parents[1] / "study/federation.toml"
+    settings = run / "summary.json"
     assert PRIVACY_NOTICE in cli("predict", file, tmp_path / "a.csv", "--settings", settings).stderr
     (tmp_path / "task.py").write_text("def initial_weights(): ...")
     assert "NumPy task" in cli("client", "personalize", client, "--run", run, status=1).stderr

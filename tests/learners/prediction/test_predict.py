@@ -96,8 +96,10 @@ def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
     assert len(run_predict(trained(), short_table)) == 19
 
 
-def test_dates_in_another_format_are_refused(trained, tmp_path):
-    table = write_table(tmp_path / "new.csv", [[*cells, "2015-01-01", outcome] for *cells, _seen, outcome in rows(30)])
+def test_unreadable_dates_are_refused(trained, tmp_path):
+    table = write_table(
+        tmp_path / "new.csv", [[*cells, "week 5", outcome] for *cells, _seen, outcome in rows(30)]
+    )
     assert "'seen': 30 of 30 values not readable" in cli("predict", trained(), table, status=1).stderr
 
 

@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import sys
 
+from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.protocol.settings import read_federation
 
 
@@ -21,6 +22,11 @@ def deploy(run, folder):
     # `state` is a top-level setting, so it goes first. The other lines extend [[agreement]], the file's last section.
     (folder / "client.toml").write_text(f'state = "{state}"\n{settings}{agreement_lines}')
     return folder / "client.toml"
+
+
+def hold_out_as_the_run(monkeypatch):
+    """Give the deployed client the public hold-out key of the trial run, in place of its ledger's secret one."""
+    monkeypatch.setattr("fedbucket.client.holdout_key._derive_key", lambda *_: public_holdout_key("a"))
 
 
 def without_torch(*arguments):
