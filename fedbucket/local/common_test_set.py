@@ -41,10 +41,6 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
 def require_readable_test_set(federation: FederationFolder, run: RunFolder, table: Table) -> None:
     """Raise TaskError if the test set would be misread. The message suggests lines to add to local.toml."""
     where = federation.path / "local.toml"
-    if table.version == 1:
-        if federation.local.file is not None:
-            raise TaskError(f"{where}: [file] needs `version = 2` in [table]: remove it, or set that version")
-        return
     source = open_test_source(federation, run)
     if source is None:
         return

@@ -46,7 +46,7 @@ def list_unapplied(
     if declared is None or not format_declaration(declared):  # the section is missing, or declares nothing
         return []
     if table.version == 1:
-        return [f"[file] of {path} is not applied: it needs `version = 2` in [table]"]
+        return [f"[file] of {path} is not applied: the model is of a study with `table.version = 1`"]
     return [f"[file] of {path} is not applied: pass it as --client if the rows have the format that it declares"]
 
 

@@ -25,8 +25,6 @@ def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is
     table = settings.table
     if table is None or not settings.uses_sums or table.encoder is not None:
         return "its model is not fitted from sums over columns"
-    if table.version == 1:
-        return "blocks need `version = 2` in [table]"
     learner = learner_of(settings)
     if not learner.adds_up:  # the sums over separate blocks would not add up to the whole table's sum
         return learner.needs_all_rows  # the reason, as text
