@@ -63,10 +63,15 @@ def write_task(path, *changes, added=""):
     return path
 
 
+def publish_settings(folder):
+    (folder / "federation.json").write_bytes(read_federation(folder / "federation.toml").to_bytes())
+
+
 def write_model(folder, target, *changes, added=""):
     """Write a task, its settings and a model with random weights. Return the module's own outputs for `ROWS`."""
     kind = "regression" if target == "age" else "classification"
     (folder / "federation.toml").write_text(SETTINGS.format(task=kind, target=target))
+    publish_settings(folder)
     (folder / "rows.csv").write_text(ROWS)
     task = load_task(
         write_task(folder / "task.py", *changes, added=added), read_federation(folder / "federation.toml").table
@@ -114,6 +119,7 @@ class TestOutputs:
         outputs = write_model(tmp_path, "died", TANH)
         with (tmp_path / "federation.toml").open("a") as settings:
             settings.write("include.age = { at_least = 60 }\n")
+        publish_settings(tmp_path)
         risks = load(tmp_path).predict_proba(read_inputs("died"))[:, 1]
         assert risks == pytest.approx(outputs.softmax(1)[:, 1].numpy(), abs=1e-5)
 
@@ -134,7 +140,7 @@ class TestOutputs:
 
     def test_a_file_without_its_settings_says_what_to_pass(self, tmp_path):
         write_model(tmp_path, "died", TANH)
-        settings = (tmp_path / "federation.toml").rename(tmp_path / "other.toml")
+        settings = (tmp_path / "federation.json").rename(tmp_path / "other.json")
         with pytest.raises(TaskError, match="`settings`"):
             load(tmp_path)
         assert fedbucket.load(tmp_path / "model.safetensors", tmp_path / "task.py", settings=settings).classes

@@ -131,7 +131,7 @@ def assert_took_path(own_model, path):
 
 def take_one_step(*arguments, own):
     step = partial(one_step, learning_rate=ROWS, clip_norm=1.0, declared_examples=ROWS, micro_batch=16)
-    return step(*arguments, slots=np.arange(ROWS), own=own)
+    return step(*arguments, slots=np.arange(ROWS), own_model=own)
 
 
 def take_dp_sgd_steps(*arguments, own):
