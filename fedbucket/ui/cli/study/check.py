@@ -51,7 +51,7 @@ _FIX_PASSES = 2  # correcting the encoding can reveal more columns to correct
 
 @click.command(name="check")
 @click.argument("client", type=FEDERATION_FILE)
-@study_option(metavar="NAME|FILE", help="The study's name, or its federation.toml.")
+@study_option(metavar="NAME|FILE", help="The study's name, its federation.toml, or its federation.json.")
 @click.option("--table", metavar="NAME", help="Which of your tables  [default: the one that the study uses]")
 @click.option("--fix", is_flag=True, help="Write the detected [file] section into CLIENT, then check again.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")

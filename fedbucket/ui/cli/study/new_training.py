@@ -66,7 +66,7 @@ TRAINING_FLAGS = {str(option.name): option.opts[0] for option in TRAINING_OPTION
 _PER_EXAMPLE_OPTIONS = ("mechanism", "sampling_probability")
 _CHOOSE_PRIVACY = """choose --epsilon or --no-privacy. No default suits this study, because {reason}.
   {flags}: noise hides each whole site. With few sites, it ruins the model.
-  --no-privacy: no noise, so updates and models can leak training data.
+  --no-privacy, without --protect: no noise, so updates and models can leak training data.
 The default, ε = {epsilon:g} per example, needs {alternative}."""
 
 
