@@ -73,18 +73,15 @@ def test_many_sites_and_columns_lengthen_neither_output():
 
 
 @pytest.mark.lengthy
-def test_many_members_lengthen_only_the_warnings_of_a_proposal(tmp_path):
+def test_many_members_do_not_lengthen_a_proposal(tmp_path):
     # `MemberFolders.start` needs a member named "birch".
     grove = MemberFolders(tmp_path, [*SITES, "birch"])
     grove.start()
     for site in SITES[:3]:  # so that the summary reports when these members were last seen
         run("client", "run", grove.file(site), "--once")
     output = run("start", "--parent", grove.bucket.url, "--from", "first", "--name", "second").stdout
-    summary, _, rest = "\n".join(ending_of(output)).partition("\nwarning: ")
-    assert "Last seen" in summary
-    after_warnings = rest[rest.index("Member list") :]
-    lines_without_warnings = summary.splitlines() + after_warnings.splitlines()
-    assert len(lines_without_warnings) <= 15
+    assert "Last seen" in output
+    assert len(ending_of(output)) <= 15
     lines_without_urls = [line for line in ending_of(output) if "file://" not in line]
     assert max(map(len, lines_without_urls)) <= 100
 
