@@ -97,9 +97,7 @@ def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
 
 
 def test_unreadable_dates_are_refused(trained, tmp_path):
-    table = write_table(
-        tmp_path / "new.csv", [[*cells, "week 5", outcome] for *cells, _seen, outcome in rows(30)]
-    )
+    table = write_table(tmp_path / "new.csv", [[*cells, "week 5", outcome] for *cells, _seen, outcome in rows(30)])
     assert "'seen': 30 of 30 values not readable" in cli("predict", trained(), table, status=1).stderr
 
 
