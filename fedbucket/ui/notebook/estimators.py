@@ -145,7 +145,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         try:
             study = new(frame, task=task, **arguments)
             run = study.run(baselines=False, quiet=True)
-            self.model_ = find_table_model(run.place)  # `run.model()` gives a network as a PyTorch module
+            self.model_: Any = find_table_model(run.place)  # `run.model()` gives a network as a PyTorch module
             self.result_ = run.result
             self.sites_ = study.sites
             self.model_.require_fitted("the model")
