@@ -122,8 +122,7 @@ def test_a_model_records_its_reading_without_changing_its_json(metadata):
         read_model_reading(record_model_reading(metadata, 4), "model")
 
 
-def test_a_client_with_its_own_training_function_marks_its_study(tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.support.data.tables.keep_started_reading", lambda client, *_: client)
+def test_a_client_with_its_own_training_function_marks_its_study(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=2)).run(Random(0))
     for name in federation.settings.roster:
         assert json.loads(federation.client(name).state.read(MARK))["version"] == 3

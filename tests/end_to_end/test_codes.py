@@ -266,14 +266,13 @@ class TestNumberedValues:
         self.declare_fixed_codes(parties)
         assert list_table_changes(parties, "north", "exact") == []
 
-    def test_an_earlier_approval_neither_applies_nor_compares_the_line(self, parties):
+    def test_an_approval_from_before_the_marks_is_not_checked_by_another_reading(self, parties):
         parties.parent("start first/federation.toml --purpose Test --yes")
         approve(parties, "north", "first")
-        (mark,) = (parties.root / "north").rglob("approvals/first/labels.json")
-        mark.unlink()
-        assert self.check(parties)["columns"]["children"]["missing"] == 0
-        self.declare_fixed_codes(parties)
-        assert list_table_changes(parties, "north", "first") == []
+        for name in ("labels.json", "reading.json"):
+            (mark,) = (parties.root / "north").rglob(f"approvals/first/{name}")
+            mark.unlink()
+        assert "retired reading" in parties.run("north", "check client.toml", status=1)
 
 
 def list_table_changes(parties, site, study):
