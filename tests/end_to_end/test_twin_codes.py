@@ -122,18 +122,18 @@ def test_an_exact_study_keeps_listed_twins_apart(tmp_path, readings):
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])
-def test_an_earlier_approval_keeps_its_reading(tmp_path, readings, is_earlier):
+def test_an_approval_of_either_reading_reads_twins_alike(tmp_path, readings, is_earlier):
     parties, _ = form_consortium(tmp_path, "250; 401")
     start(parties, "--statistics")
     if is_earlier:
         for site in SITES:
             (mark,) = (tmp_path / site).rglob("approvals/first/reading.json")
-            mark.unlink()
+            mark.write_text('{"version": 2}')  # as 0.12.0 writes it
     readings.clear()
-    report = json.loads(parties.run("north", "check client.toml --json", status=int(is_earlier)))
+    report = json.loads(parties.run("north", "check client.toml --json"))
     finish(parties)
-    assert report["columns"]["day"]["unreadable"] == (200 if is_earlier else 0)
-    assert readings == {(not is_earlier, 2)}
+    assert report["columns"]["day"]["unreadable"] == 0
+    assert readings == {(True, 2)}
 
 
 def test_new_names_twins_in_a_file(tmp_path):
