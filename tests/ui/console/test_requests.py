@@ -7,6 +7,7 @@ import pytest
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.consortium import relay
 from fedbucket.client.consortium.approvals import Approval
+from fedbucket.client.consortium.approved_reading import record_reading
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import read_members
 from fedbucket.protocol.errors import AccessDenied, NotFound
@@ -30,7 +31,9 @@ def approve_all(folders, names):
     member = folders.member("alder")
     members = read_members(folders.bucket, "grove")
     for name in names:
-        terms = {"settings_sha256": read_settings(folders.bucket, name).sha256, "answer": "ready", "members": members}
+        settings = read_settings(folders.bucket, name)
+        record_reading(member.approvals, settings)
+        terms = {"settings_sha256": settings.sha256, "answer": "ready", "members": members}
         approval = Approval(federation=name, client="alder", approver="Ash", decided_at=0, expires_at=NEVER, **terms)
         member.approvals.create(str(keys.Approval(name)), approval.to_bytes())
     relay.sweep(member)
