@@ -47,7 +47,7 @@ def _run_script(code: str) -> dict[str, Any]:
 
 def _run_study(page: str, number: int, baselines: bool) -> Summary:
     """Create and run the page's first study."""
-    options = re.findall(r"(?m)^(?:\$ |\.venv/bin/)fedbucket new \w+ (.*)$", page)[0]
+    options = re.findall(r"(?m)^(?:\$ |\.venv/bin/)fedbucket new \w+(.*)$", page)[0]
     name = f"study-{number}"
     command_line(["new", name, *shlex.split(options)], standalone_mode=False)
     _, summary = run_federation(Path(name, "federation.toml"), baselines=baselines, simulate=True, report=False)
