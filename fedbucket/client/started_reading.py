@@ -66,7 +66,7 @@ class LabelMark(Document):
 def retired_reading(study: str) -> RetiredStudy:
     """Return the error for a study that reads cells as a release before 0.12.0 did."""
     return RetiredStudy(
-        f"{study} was approved or begun with a retired reading of cells, and another reading would move rows across "
+        f"{study} was approved or started with a retired reading of cells, and another reading would move rows across "
         f"its hold-out: finish or evaluate it with fedbucket {LAST_RELEASE}, or leave it and start a new study"
     )
 
@@ -81,7 +81,7 @@ def keep_started_reading(client: ClientSettings, settings: FederationSettings, s
 
 
 def with_started_reading(client: ClientSettings, settings: FederationSettings, state: Store | None) -> ClientSettings:
-    """Like `keep_started_reading`, but store nothing. A study that has not begun keeps the reading in `client`."""
+    """Like `keep_started_reading`, but store nothing. A study that has not started keeps the reading in `client`."""
     return _apply_marks(client, settings, state, may_store=False)
 
 

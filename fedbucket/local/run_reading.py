@@ -1,4 +1,4 @@
-"""Find the reading of cells with which the sites of a local run have begun."""
+"""Find the reading of cells with which the sites of a local run have started."""
 
 from fedbucket.client.started_reading import with_started_reading
 from fedbucket.protocol.settings import FileFormat

@@ -116,7 +116,7 @@ def _drop_former_settings(section: Any) -> Any:
         if section.get(name, idle_value) != idle_value:
             raise ValueError(
                 f"expected no `{name}`, because each study chooses its reading of cells. Finish any study that has "
-                "begun with this line under fedbucket 0.12.0, and then delete the line"
+                "started with this line under fedbucket 0.12.0, and then delete the line"
             )
     current = {name: value for name, value in section.items() if name not in _FORMER_SETTINGS}
     return FileFormat.model_validate_json(json.dumps(current))  # as a Python object, a list would not pass for a tuple

@@ -25,7 +25,7 @@ def deploy(run, folder):
 
 
 def hold_out_as_the_run(monkeypatch):
-    """Give the deployed client the public hold-out key of the trial run, in place of its ledger's secret one."""
+    """Give the deployed client the public hold-out key of the trial run, instead of its ledger's secret one."""
     monkeypatch.setattr("fedbucket.client.holdout_key._derive_key", lambda *_: public_holdout_key("a"))
 
 
