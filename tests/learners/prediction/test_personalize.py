@@ -115,6 +115,11 @@ def test_model_without_a_schema_keeps_the_privacy_notice(trained, tmp_path):
     cli("client", "personalize", client, "--run", run, "--out", file)
     settings = run / "summary.json"
     assert PRIVACY_NOTICE in cli("predict", file, tmp_path / "a.csv", "--settings", settings).stderr
+    summary = json.loads(settings.read_text())
+    summary["privacy"]["earlier_training"] = {"caveat": "after another study", "explanation": "It continues one."}
+    continued = tmp_path / "continued.json"
+    continued.write_text(json.dumps(summary))
+    assert PRIVACY_NOTICE in cli("predict", file, tmp_path / "a.csv", "--settings", continued).stderr
     (tmp_path / "task.py").write_text("def initial_weights(): ...")
     assert "NumPy task" in cli("client", "personalize", client, "--run", run, status=1).stderr
 
