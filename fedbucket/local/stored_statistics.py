@@ -32,13 +32,19 @@ def find_stored_study(home: Path, planned: FederationSettings) -> FederationSett
     return None
 
 
-def require_new_request(home: Path, variants: Sequence[FederationSettings]) -> None:
-    """Raise RunStopped if a study in `home` has already spent ε on a request, which is any of `variants`."""
-    for stored in _read_studies(home, variants[0].name):
+def list_same_requests(home: Path, planned: FederationSettings) -> Iterator[FederationSettings]:
+    """Yield the private studies in `home` that are the planned one apart from their methods and learned columns."""
+    for stored in _read_studies(home, planned.name):
         assert stored.table is not None, "statistics have a schema"
         learned = stored.table.learned
-        request = _describe_request(stored, learned)
-        if stored.uses_dp and any(_describe_request(variant, learned) == request for variant in variants):
+        if stored.uses_dp and _describe_request(planned, learned) == _describe_request(stored, learned):
+            yield stored
+
+
+def require_new_request(home: Path, variants: Sequence[FederationSettings]) -> None:
+    """Raise RunStopped if a study in `home` has already spent ε on a request, which is any of `variants`."""
+    for variant in variants:
+        for stored in list_same_requests(home, variant):
             raise RunStopped(_explain_stop(RunFolder(home / stored.name), stored))
 
 

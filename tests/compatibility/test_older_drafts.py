@@ -150,6 +150,11 @@ def test_statistics_that_have_replaced_the_learned_ranges_are_not_repeated(comma
     assert DRAFT.read_text() != drafted
     ledgers = read_files("runs/study/private")
 
+    replaced = DRAFT.read_text()
+    current("statistics", DRAFT, "--epsilon", 2)
+    assert DRAFT.read_text() == replaced
+
+    DRAFT.write_text(re.sub(r"range = \[[-0-9.]+,", "range = [-5000,", replaced, count=1))
     assert "already holds these statistics" in current("statistics", DRAFT, "--epsilon", 2, expected=1)
     assert read_files("runs/study/private") == ledgers
     current("statistics", DRAFT, "--by", "route")
