@@ -12,6 +12,7 @@ from torch.utils.data import Dataset
 
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.learners.neural.checks.broadcast_check import require_paired_loss
 from fedbucket.learners.neural.checks.data_checks import describe_common_mismatch, describe_mismatch
 from fedbucket.learners.neural.checks.examples import NoExamples, list_data_warnings, require_stable_split
 from fedbucket.learners.neural.checks.model_checks import check_declared_rows
@@ -86,6 +87,8 @@ def _check_examples(
     if mechanism is not None:  # the study uses differential privacy (DP)
         convert_batch_norms(module, settings.train.batch_norm)
         check_model_for_privacy(task, module, mechanism)
+    if not settings.protects_examples:  # otherwise each example is a batch, in which nothing can broadcast
+        require_paired_loss(task, module, examples, client.device)
     return notes
 
 
