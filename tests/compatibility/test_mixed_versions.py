@@ -84,6 +84,19 @@ def test_a_network_keeps_its_method(consortium):
     assert read_settings(open_store(consortium.url), "grove.net").train.fedavg_version == 2
 
 
+def test_the_release_refuses_version_3_of_fedavg(versions, tmp_path):
+    released, current = versions
+    consortium = MixedConsortium(tmp_path.resolve(), released, current, [released] * 3)
+    current(consortium.root, "new", "net", "--no-privacy", "--rounds", 4)
+    (consortium.root / "net/task.py").write_text(NORMALISED_TASK)
+    consortium.start("net", "net/federation.toml", "--task", "net/task.py")
+    assert read_settings(open_store(consortium.url), "grove.net").train.fedavg_version == 3
+
+    options = ("--study", "net", "--yes", "--fingerprint", consortium.fingerprint)
+    refusal = released(consortium.root / "a", "approve", "client.toml", *options, expected=1)
+    assert fedbucket.__version__ in refusal
+
+
 def test_private_masked_model_is_the_same_at_every_member(consortium):
     replace_in(consortium.root / "pilot/federation.toml", r"^rounds = \d+", "rounds = 3")
     consortium.run_study("model", "pilot/federation.toml")

@@ -140,7 +140,7 @@ def list_features():
     ]
     fedavg = {"learning_rate": 1.0, "optimizer": "adamw", "moment_weights": True}
     exact = {"privacy": {"mechanism": "none"}}
-    newer_methods = [(None, exact | {"train": fedavg | {"fedavg_version": version}}) for version in (1, 2)]
+    newer_methods = [(None, exact | {"train": fedavg | {"fedavg_version": version}}) for version in (1, 2, 3)]
     custom_loop = (None, {"trainer": "external"})
     table_features = [(table, {}) for table in tables]
     other_features = [({}, other) for other in others]

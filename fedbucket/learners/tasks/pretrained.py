@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.learners.tasks.kernel_sizes import has_initial_size, is_kernel
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FedAdaptive, FederationSettings
 from fedbucket.protocol.settings.self_tuning import DEFAULT_RATE
@@ -30,10 +31,16 @@ _UNIFORM_KURTOSIS = 2.1  # uniform values have 1.8, normal ones 3, and those tru
 _MIN_SHAPED_SIZE = 2000  # with fewer values, the kurtosis cannot tell these apart
 _BLURRED_WIDTH = 1.05  # of all values, relative to the central 99 %; uniform values have 1.01
 _RATE_SHARE = 0.01
+_FILLED_SHARE = 0.8  # of its bound, which the largest of a few dozen uniform values exceeds
+_ROUNDING = 1.004  # the factor by which bfloat16 can round a value up
 
 
-def find_pretrained(weights: Weights) -> list[str]:
-    """Return the sorted names of the pretrained tensors among a model's trained weights."""
+def find_pretrained(weights: Weights, *, checks_sizes: bool = True) -> list[str]:
+    """Return the sorted names of the pretrained tensors among a model's trained weights.
+
+    Args:
+        checks_sizes: whether a fresh kernel must also have the size of a usual initialisation.
+    """
     if not _shows_training(weights):
         return []
     layers: defaultdict[str, dict[str, NDArray[Any]]] = defaultdict(dict)
@@ -41,7 +48,18 @@ def find_pretrained(weights: Weights) -> list[str]:
         layer, _, _ = name.replace("/", ".").rpartition(".")
         if array.size:
             layers[layer][name] = array
-    return sorted(name for layer in layers.values() for name in _list_trained_in_layer(layer))
+    return sorted(name for layer in layers.values() for name in _list_trained_in_layer(layer, checks_sizes))
+
+
+def is_untrained_layer(weight: NDArray[Any], bias: NDArray[Any] | None) -> bool:
+    """Return whether a layer is as an initialisation left it. A short training changes a bias of 0 most clearly."""
+    if not _looks_random(_sample_matrix(weight)):
+        return False
+    if bias is None or not bias.any():
+        return True
+    bound = weight[0].size ** -0.5  # PyTorch draws both uniformly within it
+    is_within_bound = max(np.abs(weight).max(), np.abs(bias).max()) <= _ROUNDING * bound
+    return bool(is_within_bound and np.abs(weight).max() > _FILLED_SHARE * bound)
 
 
 def choose_pretrained_rate(pretrained: Sequence[NDArray[Any]]) -> float:
@@ -82,7 +100,7 @@ def warn_of_erasing_rate(settings: FederationSettings, trained: Weights) -> list
     return [Notice("unchecked-weights", sentence, remedy=f"Set strategy.learning_rate to about {rate:.1g}.")]
 
 
-def _list_trained_in_layer(tensors: Weights) -> list[str]:
+def _list_trained_in_layer(tensors: Weights, checks_sizes: bool) -> list[str]:
     """Judge each matrix by itself and by the layer's biases. The vectors follow the matrices."""
     varied = {name: array for name, array in tensors.items() if not _is_filled(array)}
     matrices = {name: array for name, array in varied.items() if array.ndim > 1}
@@ -94,8 +112,14 @@ def _list_trained_in_layer(tensors: Weights) -> list[str]:
     bias_limit = max(max(matrix[0].size ** -0.5, float(np.abs(matrix).max())) for matrix in matrices.values())
     if any(np.abs(varied[name]).max() > _TRAINED_RATIO * bias_limit for name in vectors if name in varied):
         return [*matrices, *vectors]
-    trained = [name for name, matrix in matrices.items() if not _looks_random(_sample_matrix(matrix))]
+    trained = [name for name, matrix in matrices.items() if not _looks_fresh(matrix, checks_sizes)]
     return [*trained, *vectors] if trained else []
+
+
+def _looks_fresh(matrix: NDArray[Any], checks_sizes: bool) -> bool:
+    if checks_sizes and is_kernel(matrix) and not has_initial_size(matrix):
+        return False
+    return _looks_random(_sample_matrix(matrix))
 
 
 def _is_filled(array: NDArray[Any]) -> bool:

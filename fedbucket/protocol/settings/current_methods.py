@@ -48,7 +48,7 @@ METHOD_SETTINGS = (*VERSIONS, *_PRIORS, "train.moment_weights")
 """The versions, and the choices whose default in a draft differs from that in the published JSON."""
 
 _TABLE_VERSION = 2
-_FEDAVG_VERSION = 2
+_FEDAVG_VERSION = 3
 _PRIVATE_REGRESSION_VERSION = 2
 _LONG_TAILED_FAMILIES = ("gaussian", "poisson")
 

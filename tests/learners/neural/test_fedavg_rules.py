@@ -75,7 +75,7 @@ def test_a_small_site_takes_its_planned_steps_at_its_rate():
 @pytest.mark.parametrize("rows", [40, 31, 12])
 def test_missing_and_dropped_rows_do_not_shorten_the_plan(monkeypatch, rows):
     taken = []
-    monkeypatch.setattr("fedbucket.learners.neural.training.LocalOptimizer.step", lambda _: taken.append(1))
+    monkeypatch.setattr("fedbucket.learners.neural.training.LocalOptimizer.step", lambda _, rate_share: taken.append(1))
     train_round(build_normalised, draw(rows), study())
     assert len(taken) == 10
 

@@ -64,6 +64,16 @@ def test_the_warning_of_few_steps_counts_the_repeats():
     assert "only 30 gradient steps" in " ".join(notice.sentence.split())
 
 
+@pytest.mark.parametrize(("version", "rate"), [(2, 0.0025), (3, 0.0025), (3, 0.001)])
+def test_the_review_and_the_methods_name_the_early_statistics(version, rate):
+    settings = study(200, 200, train={"fedavg_version": version, "auto_rates": True, "learning_rate": rate})
+    review = " ".join(describe_study(settings, brief=True)["Privacy"])
+    methods = " ".join(describe_training(settings, moment_weights=True))
+    for text in (review, methods):
+        assert "last quarter of the rounds" in text
+        assert ("second round of training" in text) == ((version, rate) == (3, 0.0025))
+
+
 @pytest.mark.parametrize(("version", "sizes"), [(1, (200, 60)), (2, (200, 60)), (2, (200, 200))])
 def test_the_review_and_the_methods_describe_the_rules_that_apply(version, sizes):
     settings = study(*sizes, train={"fedavg_version": version})

@@ -21,7 +21,7 @@ NUMBER = {"kind": "numeric"}
 RANGED = NUMBER | {"range": [0, 9]}
 READING = {"table.version": 2, "table.skip_empty_lines": True}
 SUMS = READING | {"table.method": 2}
-FEDAVG = {"train.moment_weights": True, "train.fedavg_version": 2}
+FEDAVG = {"train.moment_weights": True, "train.fedavg_version": 3}
 
 
 def draft(privacy, **sections):
