@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+import fedbucket
 from fedbucket.learners.neural.peft.frozen_head import require_trained_head
 from fedbucket.protocol.errors import UnsupportedModel
 from tests.support.neural.tasks import make_task
@@ -70,3 +71,11 @@ def test_an_encoder_or_a_language_model_passes(name):
 
 def test_a_frozen_layer_without_an_adapter_is_the_users_choice():
     assert check(nn.Sequential(nn.Linear(4, 32), nn.Linear(32, 3).requires_grad_(requires_grad=False))) is None
+
+
+@pytest.mark.parametrize("privacy", [{"epsilon": 4}, {"epsilon": None, "local_epochs": 1}])
+def test_no_study_is_created(tmp_path, privacy):
+    model = adapt("BertForSequenceClassification")
+    with pytest.raises(fedbucket.FedbucketError, match="task_type"):
+        fedbucket.new_from_model(tmp_path / "study", model, {"north": 600, "south": 500}, **privacy)
+    assert not (tmp_path / "study").exists()

@@ -1,5 +1,7 @@
 """An exported adapter gives the trained model's outputs, or the preflight warns and `export` refuses."""
 
+from unittest.mock import patch
+
 import pytest
 import torch
 from click.testing import CliRunner
@@ -100,7 +102,8 @@ def train_and_export(folder, base, body):
     task = load_task(folder / "task.py")
     settings = study(privacy="none", examples=4)
     module = task.model(0)
-    initial_file = initial_model(task, settings)
+    with patch("fedbucket.learners.neural.first_model.require_trained_head"):  # a stored study may have such a head
+        initial_file = initial_model(task, settings)
     load_into(module, initial_file)
     for weight in module.parameters():
         if weight.requires_grad:

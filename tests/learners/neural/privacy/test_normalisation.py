@@ -136,7 +136,8 @@ def test_adapter_with_a_converted_layer_is_refused(tmp_path):
     from peft import LoraConfig, get_peft_model
 
     def model():
-        return get_peft_model(task_with(untrained).model(0), LoraConfig(target_modules=["0"], modules_to_save=["1"]))
+        adapter = LoraConfig(target_modules=["0"], modules_to_save=["1", "2"])
+        return get_peft_model(task_with(untrained).model(0), adapter)
 
     task = make_task(model=model, data=lambda *_: TensorDataset(X, Y))
     settings = study("example", rounds=1)
