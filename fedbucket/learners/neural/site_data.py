@@ -7,7 +7,8 @@ from torch.utils.data import Dataset
 
 from fedbucket.client.data import client_source
 from fedbucket.learners.neural.checks.examples import training_data
-from fedbucket.learners.neural.data.batches import in_memory
+from fedbucket.learners.neural.data.batches import nested_in_memory
+from fedbucket.learners.neural.data.structures import list_tensors
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
@@ -51,8 +52,8 @@ class SiteData:
     def _fits_cache(self, examples: Dataset[Any]) -> bool:
         if not self._cache_bytes:
             return False
-        tensors = in_memory(examples)
+        tensors = nested_in_memory(examples)
         if tensors is None:  # the rows are loaded on demand, or differ in shape
             return False
-        data_bytes = sum(tensor.nbytes for tensor in tensors)
+        data_bytes = sum(tensor.nbytes for tensor in list_tensors(tensors))
         return data_bytes <= self._cache_bytes

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.data.collation import load_row, tensors_of_task
+from fedbucket.learners.neural.data.collation import load_row, nested_tensors_of_task
 from fedbucket.learners.neural.data.structures import list_tensors
 from fedbucket.learners.neural.task import Task
 
@@ -61,8 +61,8 @@ def choose_folds(
 def read_targets(task: Task, dataset: Dataset[Any]) -> Tensor:
     """Return the numbers by which to stratify, with the shape (examples, columns)."""
     examples = len(cast(Sized, dataset))
-    tensors = tensors_of_task(task, dataset)
-    if tensors is not None:
+    tensors = nested_tensors_of_task(task, dataset)
+    if tensors is not None and isinstance(tensors[1], Tensor):
         return _summarise(tensors[1].reshape(examples, -1))
     if examples > _MAX_LOADED:
         return torch.zeros(examples, 1)

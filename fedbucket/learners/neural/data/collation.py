@@ -14,10 +14,11 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset, default_collate
 
-from fedbucket.learners.neural.data.batches import batches, holds_only_tensors, in_memory
+from fedbucket.learners.neural.data.batches import batches, holds_only_tensors, in_memory, nested_in_memory
 from fedbucket.learners.neural.data.hugging_face import select_model_columns
 from fedbucket.learners.neural.data.structures import (
     call_model,
+    count_rows,
     describe_layout,
     group_rows,
     join_rows,
@@ -43,6 +44,13 @@ def tensors_of_task(task: Task, dataset: Dataset[Any]) -> tuple[Tensor, ...] | N
     return in_memory(dataset)
 
 
+def nested_tensors_of_task(task: Task, dataset: Dataset[Any]) -> tuple[Any, ...] | None:
+    """Return the same, where the inputs and the targets may also be tuples or dicts of tensors."""
+    if task.has_own_collate:
+        return None
+    return nested_in_memory(dataset)
+
+
 def stacks_private_rows(task: Task, dataset: Dataset[Any]) -> bool:
     """Return whether example-level privacy stacks all rows at once, instead of loading each on demand.
 
@@ -54,8 +62,8 @@ def stacks_private_rows(task: Task, dataset: Dataset[Any]) -> bool:
 
 def load_batches(task: Task, dataset: Dataset[Any], **options: Any) -> Iterable[list[Batch]]:
     """Yield the batches of `DataLoader(dataset, **options)`, each as the parts that `collate_examples` returns."""
-    if tensors_of_task(task, dataset) is not None:
-        return ([Batch(inputs, targets, len(targets))] for inputs, targets in batches(dataset, **options))
+    if nested_tensors_of_task(task, dataset) is not None:
+        return ([Batch(inputs, targets, count_rows(targets))] for inputs, targets in batches(dataset, **options))
     return DataLoader(dataset, collate_fn=partial(collate_examples, task), **options)
 
 

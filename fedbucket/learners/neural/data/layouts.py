@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.data.collation import load_row, tensors_of_task
+from fedbucket.learners.neural.data.collation import load_row, nested_tensors_of_task
 from fedbucket.learners.neural.data.structures import describe_layout, to_device
 from fedbucket.learners.neural.per_example.general_path import Row
 from fedbucket.learners.neural.per_example.path_choice import NO_EXAMPLE_FITS
@@ -30,7 +30,7 @@ def list_layouts(task: Task, dataset: Dataset[Any], device: str = "cpu") -> Iter
         TaskError: no example can be loaded.
     """
     size = len(cast(Sized, dataset))
-    if tensors_of_task(task, dataset) is not None:  # all rows have one layout
+    if nested_tensors_of_task(task, dataset) is not None:  # all rows have one layout
         size = min(size, 1)
     seen: set[Hashable] = set()
     first_error = None

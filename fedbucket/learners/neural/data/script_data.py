@@ -2,14 +2,14 @@
 
 import logging
 from collections.abc import Mapping
-from operator import itemgetter
 from typing import Any
 
 import torch
-from torch.utils.data import Dataset, TensorDataset
+from torch.utils.data import TensorDataset
 
+from fedbucket.learners.neural.data.batches import NestedTensorDataset
 from fedbucket.learners.neural.data.codes import find_codes, list_output_widths
-from fedbucket.learners.neural.data.structures import count_rows, list_leaves, map_leaves, map_tensors
+from fedbucket.learners.neural.data.structures import list_leaves, map_leaves
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.tasks.cells import (
     Numbers,
@@ -24,19 +24,6 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.wording import capitalize_first, full_stop
 
 log = logging.getLogger(__name__)
-
-
-class NestedTensorDataset(Dataset[Any]):
-    """A pair (inputs, targets) with tuples or dicts of tensors, which have one example per row."""
-
-    def __init__(self, pair: tuple[Any, Any]) -> None:
-        self.pair = pair
-
-    def __len__(self) -> int:
-        return count_rows(self.pair)
-
-    def __getitem__(self, index: int) -> Any:
-        return map_tensors(itemgetter(index), self.pair)
 
 
 def to_dataset(dataset: Any, call: str, task: Task | None = None, *, may_be_empty: bool = False) -> Any:

@@ -7,9 +7,10 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, RandomSampler, Subset, TensorDataset
 
-from fedbucket.learners.neural.data.batches import batches, in_memory
+from fedbucket.learners.neural.data.batches import NestedTensorDataset, batches, in_memory
 from fedbucket.learners.neural.data.collation import load_batches
 from fedbucket.learners.neural.privacy.private_training import private_rows
+from fedbucket.learners.neural.task import task_of
 
 ROWS = TensorDataset(torch.randn(103, 5), torch.arange(103) % 3)
 
@@ -79,3 +80,13 @@ def test_parts_of_different_types_are_not_joined():
     assert in_memory(ConcatDataset([ROWS, TensorDataset(inputs.double(), targets)])) is None
     with_empty_part = ConcatDataset([ROWS, TensorDataset(torch.zeros(0).double(), torch.zeros(0))])
     assert [tensor.dtype for tensor in in_memory(with_empty_part)] == [inputs.dtype, targets.dtype]
+
+
+def test_nested_tensors_are_stacked_once_for_private_training():
+    numbers, codes, labels = torch.randn(6, 2), torch.arange(6), torch.arange(6) % 2
+    dataset = Subset(NestedTensorDataset(({"numbers": numbers, "codes": codes}, labels)), range(4))
+    inputs, targets = private_rows(task_of({"model": print, "data": print}, version=""), dataset, "cpu", None)
+    assert torch.equal(inputs["numbers"], numbers[:4])
+    assert torch.equal(targets, labels[:4])
+    ((joined, _),) = batches(ConcatDataset([dataset, dataset]), batch_size=8)
+    assert joined["codes"].tolist() == [0, 1, 2, 3] * 2
