@@ -30,7 +30,7 @@ from fedbucket.local.doubtful_columns import record_doubtful_columns
 from fedbucket.local.emulators.run_folder import EmulatedRun
 from fedbucket.local.executor import Executor, JobResult, cores, wait_for_any
 from fedbucket.local.notifying_store import NotifyingStore
-from fedbucket.local.preflight import check_clients
+from fedbucket.local.preflight import check_clients, check_units
 from fedbucket.local.progress import Progress
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import record_file_origin
@@ -139,6 +139,7 @@ class LocalFederation:
         if self._has_test:
             self._pool.call("check_test_set")
         model = init or self._pool.call("first_model")
+        check_units(self._pool, settings, model)
 
         noise_level = describe_noise_level(settings, model)
         if noise_level and settings.uses_sums:  # the plan of the rounds; a network's noise is left to the report

@@ -4,10 +4,12 @@ import logging
 from collections.abc import Mapping, Sequence
 from math import prod
 from pathlib import Path
+from typing import Any
 
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.local.executor import Executor, value_of
 from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.task_files import is_task, read_task_files
 from fedbucket.wording import series
 
@@ -25,30 +27,55 @@ def check_clients(pool: Executor, roster: Sequence[str], notes: list[str] | None
     Raises:
         RunStopped: lists every problem, by client.
     """
-    jobs = {client: pool.submit("check", client) for client in roster}
-    results: dict[str, PreflightResult] = {}
+    results, problems = _ask_clients(pool, roster, "check")
+    distinct_notes = _log_notes({client: result.notes for client, result in results.items()})
+    if notes is not None:
+        notes.extend(distinct_notes)
+    if not problems:
+        problems = _compare_models(results)
+    _stop_for(problems)
+    shapes = results[roster[0]].shapes  # the same for every client
+    weight_count: int = sum(prod(shape) for shape in shapes.values())
+    return _FLOAT32_BYTES * weight_count
+
+
+def check_units(pool: Executor, settings: FederationSettings, initial: bytes) -> None:
+    """Log the clients whose inputs are too large for model 0; raises RunStopped if that would leave it useless."""
+    if settings.table is None and settings.protects_examples:
+        notes, problems = _ask_clients(pool, settings.roster, "check_units", initial)
+        _log_notes(notes)
+        _stop_for(problems)
+
+
+def _ask_clients(
+    pool: Executor, roster: Sequence[str], method: str, *arguments: Any
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the results of a check by client, and a line for each distinct error."""
+    jobs = {client: pool.submit(method, client, *arguments) for client in roster}
+    results = {}
     clients_by_error: dict[str, list[str]] = {}
-    clients_by_note: dict[str, list[str]] = {}
     for client, job in jobs.items():
         try:
             results[client] = value_of(job)
         except RunStopped as error:
             clients_by_error.setdefault(str(error), []).append(client)
-            continue
-        for note in results[client].notes:
+    return results, [f"{series(clients)}: {error}" for error, clients in clients_by_error.items()]
+
+
+def _log_notes(notes: Mapping[str, Sequence[str]]) -> list[str]:
+    """Log each distinct note once, with its clients, and return these notes."""
+    clients_by_note: dict[str, list[str]] = {}
+    for client, own_notes in notes.items():
+        for note in own_notes:
             clients_by_note.setdefault(note, []).append(client)
     for note, clients in clients_by_note.items():
         log.warning("%s: %s", series(clients), note)
-    if notes is not None:
-        notes.extend(clients_by_note)
-    problems = [f"{series(clients)}: {error}" for error, clients in clients_by_error.items()]
-    if not problems:
-        problems = _compare_models(results)
+    return list(clients_by_note)
+
+
+def _stop_for(problems: Sequence[str]) -> None:
     if problems:
         raise RunStopped("\n".join([*problems, "The run did not start. Fix the errors above and rerun."]))
-    shapes = results[roster[0]].shapes  # the same for every client
-    weight_count = sum(prod(shape) for shape in shapes.values())
-    return _FLOAT32_BYTES * weight_count
 
 
 def require_identical_task_copies(tasks: Mapping[str, Path]) -> None:

@@ -75,6 +75,7 @@ WarningCode = Literal[
     "no-evaluation",
     "doubtful-column",
     "unchecked-weights",
+    "unscaled-inputs",
     "task-requirements",
     "in-memory",
     "old-party",

@@ -23,9 +23,9 @@ STATUS = "standardize_status"  # the buffer by which a weight file shows that it
 LIMIT = 6  # in scales; the noise hides rare extreme values, which must not ruin their rows
 MAX_COLUMNS = 30_000  # a search of more would not fit into a model's metadata
 UNFITTABLE = (
-    "the study must fit the model's Standardize layer, which only fedbucket's PyTorch trainer can do: use "
-    "round.train(), a task without train(), or a layer with public values for centre= and scale=. Nothing was charged "
-    "or sent"
+    "the study must fit the model's centres and scales, which only fedbucket's PyTorch trainer can do: use "
+    "round.train() at every site, or a task without train(). Otherwise, scale the inputs by public constants. Nothing "
+    "was charged or sent"
 )
 
 _FRACTIONS = [1 / 3**exponent for exponent in range(25, 0, -1)]
@@ -52,6 +52,7 @@ class Status(IntEnum):
     INDICATOR = 3  # only the values 0 and 1 were visible, so the scale is 1
     UNKNOWN = 4  # the noise hid its values, or their spread
     SHARED = 5  # the noise hid its values, so it has the scale of many such columns together
+    UNUSED = 6  # the layer is one that the study has added, and the data do not need it (`protocol.added_scaling`)
 
 
 class StandardizeTensors(NamedTuple):
@@ -67,14 +68,19 @@ class StandardizeTensors(NamedTuple):
         return cls(name_tensor(layer, "centre"), name_tensor(layer, "scale"), name_tensor(layer, STATUS))
 
 
-def list_standardize_layers(names: Collection[str]) -> list[str]:
-    """Return the `Standardize` layers that have all their buffers among these names of tensors."""
+def list_scaling_layers(names: Collection[str]) -> list[str]:
+    """Return the layers, the user's or added ones, that have all buffers of `Standardize` among these names."""
     layers = []
     for name in names:
         layer, _, attribute = name.rpartition(".")
         if attribute == STATUS and all(tensor in names for tensor in StandardizeTensors.of(layer)):
             layers.append(layer)
     return sorted(layers)
+
+
+def count_columns(model: Layout, layer: str) -> int:
+    """Return the number of a scaling layer's columns."""
+    return model.tensors[StandardizeTensors.of(layer).centre].count
 
 
 class Column(Message):
@@ -94,15 +100,22 @@ class ScaleSearch(Message):
     """The state of the search for a layer's centres and scales.
 
     Attributes:
+        further_layers: other layers of the same search. Their columns are numbered after those of `layer`.
         queue: the columns that need another histogram. A round measures the first `columns_per_round`.
         finished: the other columns, except those that the layer keeps as they are.
     """
 
     layer: str
+    further_layers: tuple[str, ...] = Field(default=(), exclude_if=lambda layers: not layers)
     queue: Annotated[tuple[Column, ...], Field(min_length=1)]
     finished: tuple[Column, ...] = ()
     columns_per_round: Count
     rounds_left: Count
+
+    @property
+    def layers(self) -> tuple[str, ...]:
+        """All layers of the search, in the order of their columns."""
+        return self.layer, *self.further_layers
 
     @property
     def measured(self) -> tuple[Column, ...]:
@@ -116,9 +129,12 @@ class ScaleSearch(Message):
 
     def describe_mismatch(self, model: Layout) -> str | None:
         """Describe why this search does not suit the model's tensors; None if it does."""
-        if self.layer not in list_standardize_layers(model.tensors):
-            return f"expected {self.layer!a} to be a Standardize layer"
-        width = model.tensors[StandardizeTensors.of(self.layer).centre].count
+        unknown = set(self.layers).difference(list_scaling_layers(model.tensors))
+        if unknown:
+            return f"expected {min(unknown)!a} to be a Standardize layer"
+        if len(set(self.layers)) < len(self.layers):
+            return "expected distinct layers"
+        width = sum(count_columns(model, layer) for layer in self.layers)
         indices = [column.index for column in (*self.queue, *self.finished)]
         if max(indices) >= width or len(set(indices)) < len(indices):
             return f"expected distinct columns from 0 to {width - 1}"

@@ -1,4 +1,4 @@
-"""The rounds that fit a model's `Standardize` layer (`protocol.scales`). They take no step.
+"""The rounds that fit a model's scaling layers (`protocol.scales`, `protocol.added_scaling`). They take no step.
 
 The fewer columns a round measures, the less noise each has. So a small or wide table is measured in groups, over more
 rounds, and a column leaves the search once it is known. The last round writes the results into the layer's buffers.
@@ -16,8 +16,11 @@ from fedbucket.aggregator.strategies.server_optimizers import Optimizer
 from fedbucket.aggregator.strategies.stripes import Rule, Values, Workspace, locate_pieces
 from fedbucket.aggregator.strategies.tuning.scale_estimates import Estimate, estimate_column, estimate_shared_scale
 from fedbucket.aggregator.strategies.tuning.statistics import compute_mean_noise_sd, read_mean_statistics
+from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery, Size, is_needed
 from fedbucket.protocol.clipping import PHASE
-from fedbucket.protocol.scales import BINS, SCALES, Column, ScaleSearch, StandardizeTensors, Status
+from fedbucket.protocol.scale_plan import start_next_search
+from fedbucket.protocol.scales import BINS, SCALES, Column, ScaleSearch, StandardizeTensors, Status, list_scaling_layers
+from fedbucket.protocol.settings.private_score import count_training_rounds
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
 
@@ -40,19 +43,24 @@ def advance_search(search: ScaleSearch, statistics: Values, noise_sd: float) -> 
     return search.model_copy(update=changes)
 
 
-def plan_scale_round(inputs: Inputs, search: ScaleSearch, idle_optimizer: Optimizer | None = None) -> AggregationPlan:
-    """Plan a round of the search. A strategy with a state passes an optimizer that writes it, and takes no step.
+def plan_scale_round(inputs: Inputs, query: ScaleQuery, idle_optimizer: Optimizer | None = None) -> AggregationPlan:
+    """Plan a round of the phase. A strategy with a state passes an optimizer that writes it, and takes no step.
 
     Raises:
         SumNormExceeded: the masked statistics are larger than honest clients can produce.
     """
-    result = advance_search(search, read_mean_statistics(inputs), compute_mean_noise_sd(inputs))
-    if isinstance(result, ScaleSearch):
-        metadata = {SCALES: result.model_dump_json()}
-        buffers = {}
+    statistics = read_mean_statistics(inputs)
+    noise_sd = compute_mean_noise_sd(inputs)
+    buffers = _read_buffers(inputs.model)
+    search = None
+    if isinstance(query, FirstLook):
+        buffers |= _mark_unused(buffers, query, statistics, noise_sd)
+    elif isinstance(result := advance_search(query, statistics, noise_sd), ScaleSearch):
+        search = result
     else:
-        metadata = {SCALES: "", PHASE: ""}
-        buffers = _fill_buffers(inputs.model, StandardizeTensors.of(search.layer), result)
+        buffers |= _fill_buffers(inputs.model, buffers, query.layers, result)
+    search = search or start_next_search(buffers, noise_sd, count_training_rounds(inputs.settings))
+    metadata = {SCALES: search.model_dump_json()} if search else {SCALES: "", PHASE: ""}
     step = idle_optimizer.step if idle_optimizer else None  # it passes on the new values of buffers
     rule = Rule(partial(_replace_buffers, inputs.model, buffers), STRIPE_ELEMENTS, step)
     return AggregationPlan(rule, optimizer=idle_optimizer, metadata=metadata, takes_step=False)
@@ -79,14 +87,42 @@ def _settle(column: Column) -> Column:
     return column.model_copy(update={"scale": scale})
 
 
-def _fill_buffers(model: WeightFile, names: StandardizeTensors, columns: Sequence[Column]) -> dict[str, Values]:
-    buffers = {name: read_all(model, [Piece(name, 0, model.layout.tensors[name].count)]) for name in names}
-    for column in columns:
-        buffers[names.centre][column.index] = column.centre
-        buffers[names.scale][column.index] = column.scale
-        buffers[names.status][column.index] = column.status
-    largest = layout.LARGEST[model.layout.tensors[names.centre].dtype]
-    return {name: np.clip(values, -largest, largest) for name, values in buffers.items()}
+def _read_buffers(model: WeightFile) -> dict[str, Values]:
+    """Return the tensors of all scaling layers."""
+    tensors = model.layout.tensors
+    names = [name for layer in list_scaling_layers(tensors) for name in StandardizeTensors.of(layer)]
+    return {name: read_all(model, [Piece(name, 0, tensors[name].count)]) for name in names}
+
+
+def _mark_unused(
+    buffers: Mapping[str, Values], look: FirstLook, statistics: Values, noise_sd: float
+) -> dict[str, Values]:
+    """Return the new status of each layer that the first look has found needless."""
+    factor = math.sqrt(len(look.layers))
+    statuses = {}
+    for layer, shares in zip(look.layers, factor * statistics.reshape(-1, len(Size)), strict=True):
+        name = StandardizeTensors.of(layer).status
+        if not is_needed(layer, len(buffers[name]), shares, factor * noise_sd):
+            statuses[name] = np.full_like(buffers[name], Status.UNUSED)
+    return statuses
+
+
+def _fill_buffers(
+    model: WeightFile, buffers: Mapping[str, Values], layers: Sequence[str], columns: Sequence[Column]
+) -> dict[str, Values]:
+    """Return the layers' tensors with the results of their search."""
+    by_index = {column.index: column for column in columns}
+    filled: dict[str, Values] = {}
+    first_index = 0
+    for names in map(StandardizeTensors.of, layers):
+        values = np.stack([buffers[name] for name in names], axis=1)
+        for number in range(len(values)):
+            if column := by_index.get(first_index + number):
+                values[number] = column.centre, column.scale, column.status
+        largest = layout.LARGEST[model.layout.tensors[names.centre].dtype]
+        filled |= dict(zip(names, values.clip(-largest, largest).T, strict=True))
+        first_index += len(values)
+    return filled
 
 
 def _replace_buffers(model: WeightFile, buffers: Mapping[str, Values], pieces: Sequence[Piece], _: Workspace) -> Values:

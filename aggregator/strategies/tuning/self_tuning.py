@@ -2,7 +2,7 @@
 
 The first round that is not void yields a histogram of the gradients' norms, and takes no step. Each later round takes
 a step (`growing_rates`) and adjusts the clip norm (`clip_control`). All of this post-processes noised releases.
-A model with `Standardize` first has the rounds of `scale_search`. Centred layers and pretrained weights are stepped by
+A model with scaling layers first has the rounds of `scale_search`. Centred layers and pretrained weights are stepped by
 `adaptive_rates`. With `metrics.private_score`, the last rounds are those of `scoring_rounds`.
 """
 
@@ -24,6 +24,7 @@ from fedbucket.aggregator.strategies.tuning.growing_rates import (
 from fedbucket.aggregator.strategies.tuning.scale_search import plan_scale_round
 from fedbucket.aggregator.strategies.tuning.scoring_rounds import plan_scoring_round
 from fedbucket.aggregator.strategies.tuning.statistics import MAX_STATISTIC, compute_mean_noise_sd, read_mean_statistics
+from fedbucket.protocol.added_scaling import ScaleQuery
 from fedbucket.protocol.centres import CENTRES, Centres
 from fedbucket.protocol.clipping import (
     GRADIENT_WEIGHT,
@@ -33,7 +34,6 @@ from fedbucket.protocol.clipping import (
     read_input_query,
 )
 from fedbucket.protocol.public import read_buffers
-from fedbucket.protocol.scales import ScaleSearch
 from fedbucket.protocol.scoring import is_scoring_round
 from fedbucket.protocol.settings import FedAdaptive
 from fedbucket.protocol.settings.private_score import count_training_rounds
@@ -52,7 +52,7 @@ def plan_tuned_round(strategy: FedAdaptive, inputs: Inputs, adam: Optimizer) -> 
     if is_scoring_round(inputs.settings, inputs.model.layout):
         return plan_scoring_round(inputs, without_step(adam))
     query = read_input_query(inputs.settings, inputs.model.layout)
-    if isinstance(query, ScaleSearch):
+    if isinstance(query, ScaleQuery):
         return plan_scale_round(inputs, query, without_step(adam))
     if not inputs.settings.uses_dp:
         return _plan_unclipped_round(inputs, adam)

@@ -1,11 +1,12 @@
 """Describe the inputs of an example's layers by a vector of norm at most 1 (`protocol.centres`, `protocol.scales`)."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.protocol.added_scaling import HUGE_VALUE, LARGE_VALUE, TINY_VALUE, FirstLook, Size, is_for_targets
 from fedbucket.protocol.centres import INDICATOR_WEIGHT, OFFSET_WEIGHT, CentredLayer, Centres
 from fedbucket.protocol.scales import BINS, KNOTS, MISSING_BIN, ONE_BIN, ZERO_BIN, ScaleSearch
 
@@ -41,13 +42,14 @@ def _describe_layer(layer: CentredLayer, mean_inputs: Values) -> Values:
 
 @np.errstate(all="ignore")
 def count_bins(search: ScaleSearch, inputs: Values) -> Values:
-    """Return one example's histograms, averaged over its positions and divided by √columns: shape (search.size,).
+    """Return each example's histograms, averaged over its positions and divided by √columns: shape (…, search.size).
 
     Args:
-        inputs: the input of the `Standardize` layer, shape (positions, features). Infinity counts as missing.
+        inputs: the values at the search's layers, shape (…, positions, features). Infinity counts as missing.
     """
+    *examples, positions, _ = inputs.shape
     columns = search.measured
-    values = inputs[:, [column.index for column in columns]]
+    values = inputs[..., [column.index for column in columns]]
     offsets = np.nan_to_num(values - [column.centre for column in columns]).clip(KNOTS[0], KNOTS[-1])
     upper = np.searchsorted(KNOTS, offsets).clip(min=1)
     lower = upper - 1
@@ -58,10 +60,40 @@ def count_bins(search: ScaleSearch, inputs: Values) -> Values:
         upper[is_member] = own_bin
         upper_share[is_member] = 1.0
 
-    first_bins = BINS * np.arange(len(columns))
+    first_bins = BINS * np.arange(math.prod(examples) * len(columns)).reshape(*examples, 1, len(columns))
     bins = first_bins + np.stack([upper, lower])
     shares = np.stack([upper_share, 1 - upper_share])
-    counts = np.bincount(bins.ravel(), shares.ravel(), minlength=search.size)
-    vector: Values = counts / (max(1, len(values)) * math.sqrt(len(columns)))
+    counts = np.bincount(bins.ravel(), shares.ravel(), minlength=math.prod(examples) * search.size)
+    vectors: Values = counts.reshape(*examples, search.size) / (max(1, positions) * math.sqrt(len(columns)))
     # Rounding errors grow with the number of positions, which is private, so no fixed margin could cover them.
-    return vector / max(1.0, math.sqrt(np.square(vector).sum()))
+    vectors /= np.sqrt(np.square(vectors).sum(axis=-1, keepdims=True)).clip(min=1.0)
+    return vectors
+
+
+def join_columns(parts: Sequence[Values]) -> Values:
+    """Join the values at several layers, each of shape (…, positions, features). Fewer positions repeat."""
+    positions = np.arange(max(part.shape[-2] for part in parts))
+    filled = [part if part.shape[-2] else np.full((*part.shape[:-2], 1, part.shape[-1]), np.nan) for part in parts]
+    return np.concatenate([part.take(positions, axis=-2, mode="wrap") for part in filled], axis=-1)
+
+
+def classify_sizes(look: FirstLook, parts: Sequence[Values]) -> Values:
+    """Return each slot's `Size` classes, one-hot and divided by √layers: shape (slots, look.size).
+
+    Args:
+        parts: the values at each of the layers, shape (slots, positions, features). An example is in no class of a
+            layer at which all its values are missing.
+    """
+    classes = []
+    for layer, part in zip(look.layers, parts, strict=True):
+        magnitudes = np.abs(part).reshape(len(part), -1)
+        is_missing = ~np.isfinite(magnitudes)
+        magnitudes[is_missing] = 0.0 if is_for_targets(layer) else np.inf
+        is_tiny = (magnitudes > 0) & (magnitudes < TINY_VALUE / max(1, magnitudes.shape[1]))
+        sizes = np.full(len(part), Size.USUAL)
+        sizes[is_tiny.any(axis=1)] = Size.TINY
+        sizes[(magnitudes > LARGE_VALUE).any(axis=1)] = Size.LARGE
+        sizes[(magnitudes > HUGE_VALUE).any(axis=1)] = Size.HUGE
+        has_values = ~is_missing.all(axis=1, keepdims=True)
+        classes.append(np.eye(len(Size))[sizes] * has_values)
+    return np.hstack(classes) / math.sqrt(len(classes))

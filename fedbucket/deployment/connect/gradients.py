@@ -24,14 +24,14 @@ from fedbucket.deployment.connect.gradient_function import GradientFunction, Gra
 from fedbucket.deployment.connect.gradient_probe import GradientProbe
 from fedbucket.deployment.connect.trees import Arrays, flatten_tree, list_named_leaves
 from fedbucket.learners.tasks.cells import Numbers
-from fedbucket.learners.tasks.input_scale import LARGE_ARRAYS, has_large_inputs
+from fedbucket.learners.tasks.input_scale import LARGE_INPUTS, has_large_inputs
 from fedbucket.learners.tasks.tensor_roles import list_trained, map_tied_names
+from fedbucket.protocol.added_scaling import FirstLook, drop_idle_layers
 from fedbucket.protocol.centres import Centres
-from fedbucket.protocol.clipping import STATISTICS
+from fedbucket.protocol.clipping import STATISTICS, count_statistics
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.scales import UNFITTABLE, ScaleSearch
-from fedbucket.protocol.scoring import count_score_cells
+from fedbucket.protocol.scales import UNFITTABLE, ScaleSearch, StandardizeTensors, Status, list_scaling_layers
 from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
@@ -66,7 +66,9 @@ def take_step(
         raise TaskError(f"batch_size: expected a whole number of at least 1, got {batch_size!r}")
     clipping = assignment.clipping
     centres = clipping.query
-    if isinstance(centres, ScaleSearch):
+    is_look = isinstance(centres, FirstLook)
+    weights = {name: array.copy() for name, array in drop_idle_layers(layout.load(assignment.model)).items()}
+    if isinstance(centres, ScaleSearch) or (is_look and _has_unfitted_layer(weights)):
         raise UnsupportedModel(UNFITTABLE)
     declared = mechanism.entry.examples
     columns, frames = read_examples(examples)
@@ -76,18 +78,18 @@ def take_step(
         notice = Notice("data-doubt", f"{declared} examples are declared, but there are only {num_examples}")
         log.warning("%s", notice.line)
     likely_inputs = [column for column in columns.values() if column.size > len(column)]  # a target is one number
-    if assignment.is_first and settings.is_self_tuning and has_large_inputs(likely_inputs):
-        log.warning("%s", Notice("data-doubt", LARGE_ARRAYS).line)
+    if assignment.is_first and has_large_inputs(likely_inputs):
+        log.warning("%s", Notice("data-doubt", LARGE_INPUTS).line)
 
-    weights = {name: array.copy() for name, array in layout.load(assignment.model).items()}
     require_template_shapes(like, weights)
     trained = list_trained(settings, weights)
     tied = map_tied_names(settings, weights)
     if assignment.is_first and settings.metrics.private_score:
         log.warning("%s", Notice("no-evaluation", "submit_gradients() adds only noise to the study's score").line)
-    if assignment.is_scoring:
+    if assignment.is_scoring or isinstance(centres, FirstLook):  # an empty first look leaves added scaling unused
         zeros = {name: np.zeros(weights[name].shape) for name in trained}
-        return Learned(Disposable({**zeros, STATISTICS: np.zeros(count_score_cells(settings))}), tied=tied)
+        statistics = np.zeros(count_statistics(settings, layout.layout_of(assignment.model)))
+        return Learned(Disposable({**zeros, STATISTICS: statistics}), tied=tied)
     function = GradientFunction(gradients, like, examples, trained, tied, batch_size)
     columns = convert_frames(function, weights, columns, frames, should_warn=assignment.is_first)
     sampling_probability = mechanism.privacy.round_sampling_rate
@@ -109,6 +111,11 @@ def take_step(
     rate = settings.train.learning_rate / (sampling_probability * declared)
     step = build_step(Disposable(sums), clipping, rate, len(slots))
     return Learned(Disposable(step), tied=tied)
+
+
+def _has_unfitted_layer(weights: Arrays) -> bool:
+    statuses = [weights[StandardizeTensors.of(layer).status] for layer in list_scaling_layers(weights)]
+    return any((status == Status.UNFITTED).any() for status in statuses)
 
 
 def read_examples(examples: Any) -> tuple[Arrays, dict[str, Numbers]]:

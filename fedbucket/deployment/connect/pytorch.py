@@ -247,11 +247,11 @@ def personalize_own_copy(
     return personalize_copy(model, dataset, batch_size, is_overdue, **functions)
 
 
-def describe_module(model: Any, settings: FederationSettings) -> "InitialModel":
+def describe_module(model: Any, settings: FederationSettings, loss: Any = None) -> "InitialModel":
     """Return a study's initial global model, from a module or from a function that builds one."""
     from fedbucket.learners.neural.script_model import build_initial_model
 
-    return build_initial_model(model, settings)
+    return build_initial_model(model, settings, loss)
 
 
 def count_classes(model: Any, loss: Any) -> int | None:

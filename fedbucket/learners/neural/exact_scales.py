@@ -1,4 +1,4 @@
-"""Measure the inputs of a `Standardize` layer without noise: for baselines, and in a study without privacy."""
+"""Measure the values at a model's scaling layers without noise: for baselines, and in a study without privacy."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -8,30 +8,48 @@ import torch
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.client.privacy.bounded_step import INPUTS
-from fedbucket.client.privacy.input_statistics import Values, count_bins
+from fedbucket.client.privacy.input_statistics import Values, classify_sizes, count_bins, join_columns
 from fedbucket.learners.neural.data.collation import load_batches
 from fedbucket.learners.neural.data.structures import call_model, to_device
-from fedbucket.learners.neural.per_example.layer_inputs import Recorded, record_columns, to_values
-from fedbucket.learners.neural.standardize import Standardize, find_standardize
+from fedbucket.learners.neural.per_example.layer_inputs import list_columns
+from fedbucket.learners.neural.scaling.distance import balance_targets
+from fedbucket.learners.neural.scaling.layers import remove_layer
+from fedbucket.learners.neural.scaling.observation import ColumnRecorder, Recorded
+from fedbucket.learners.neural.standardize import ColumnScales
 from fedbucket.learners.neural.task import Task
-from fedbucket.protocol.errors import UnsupportedModel
-from fedbucket.protocol.scales import STATUS, ScaleSearch, Status
+from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery, is_needed, list_optional_layers
+from fedbucket.protocol.scales import STATUS, Status
 
 _BATCH_SIZE = 32
 _ROUNDING = 1e-12  # relative to its mean, a constant column's computed deviation is smaller
 
 
 def fit_exact_scales(task: Task, module: Module, dataset: Dataset[Any], device: str) -> None:
-    """Give the unfitted columns of the module's `Standardize` layer, if any, their means and standard deviations."""
-    layer = find_standardize(module)
-    if layer is None:
-        return
+    """Give the unfitted columns of the module's scaling layers their means and standard deviations.
+
+    As in a study, an added layer that the examples do not need is removed.
+    """
+    balance_targets(task, module)
+    optional = list_optional_layers(module.state_dict())
+    for name, layer in list(module.named_modules()):
+        if not isinstance(layer, ColumnScales) or not layer.needs_fitting():
+            continue
+        if name in optional:
+            shares = average_statistics(task, module, dataset, FirstLook(layers=(name,)), device)
+            if not is_needed(name, layer.features, shares, noise_sd=0.0):
+                remove_layer(module, name)
+                continue
+        _fit_layer(task, module, name, dataset, device)
+
+
+def _fit_layer(task: Task, module: Module, name: str, dataset: Dataset[Any], device: str) -> None:
+    recorder = ColumnRecorder(module, [name])
+    layer = recorder.layers[name]
 
     def average_power(origin: Values, power: int) -> Values:
         totals = np.zeros(layer.features)
         counts = np.zeros(layer.features)
-        for values, _ in _read_inputs(task, module, layer, dataset, device):
+        for (values,), _ in _read_values(task, module, recorder, dataset, device):
             is_finite = np.isfinite(values)
             totals += np.sum((values - origin) ** power, axis=0, where=is_finite)
             counts += is_finite.sum(axis=0)
@@ -49,29 +67,37 @@ def fit_exact_scales(task: Task, module: Module, dataset: Dataset[Any], device: 
     status[is_unfitted] = Status.FITTED
 
 
-def average_histograms(task: Task, module: Module, dataset: Dataset[Any], search: ScaleSearch, device: str) -> Values:
-    """Return the examples' mean of `count_bins`."""
-    layer = find_standardize(module)
-    if layer is None:
-        raise UnsupportedModel(f"{task.path}: expected a model with fedbucket.Standardize, which the study fits")
-    total = np.zeros(search.size)
+def average_statistics(task: Task, module: Module, dataset: Dataset[Any], query: ScaleQuery, device: str) -> Values:
+    """Return the examples' mean of `count_bins` or, in a first look, of `classify_sizes`."""
+    total = np.zeros(query.size)
     examples = 0
-    for values, batch_examples in _read_inputs(task, module, layer, dataset, device):
-        total += batch_examples * count_bins(search, values)
-        examples += batch_examples
+    for parts, rows in _read_values(task, module, ColumnRecorder(module, query.layers), dataset, device):
+        if isinstance(query, FirstLook):
+            total += classify_sizes(query, [_split_by_example(part, rows) for part in parts]).sum(axis=0)
+        else:
+            total += rows * count_bins(query, join_columns(parts))
+        examples += rows
     return total / max(1, examples)
 
 
-def _read_inputs(
-    task: Task, module: Module, layer: Standardize, dataset: Dataset[Any], device: str
-) -> Iterator[tuple[Values, int]]:
-    """Yield each batch's input to the layer, shape (positions, features), and its number of examples."""
+def _split_by_example(values: Values, examples: int) -> Values:
+    """Divide a batch's positions equally among its examples. If they do not divide, the first ones repeat."""
+    positions = -(-len(values) // examples)
+    return np.resize(values, (examples, positions, values.shape[1]))
+
+
+def _read_values(
+    task: Task, module: Module, recorder: ColumnRecorder, dataset: Dataset[Any], device: str
+) -> Iterator[tuple[list[Values], int]]:
+    """Yield each batch's values at each layer, shape (positions, features), and its number of examples."""
     module.to(device).eval()
     with task.blamed("training"):
         for parts in load_batches(task, dataset, batch_size=_BATCH_SIZE):
             for part in parts:
                 recorded: Recorded = {}
-                with torch.no_grad(), record_columns(layer, recorded):
-                    call_model(module, to_device(part.inputs, device))
+                with torch.no_grad(), recorder.watch(recorded):
+                    output = call_model(module, to_device(part.inputs, device))
+                    recorder.record_targets(output, to_device(part.targets, device))
                 if recorded:
-                    yield to_values(recorded[INPUTS]), part.rows
+                    one_slot = {name: values[None] for name, values in recorded.items()}
+                    yield [values[0] for values in list_columns(recorder, one_slot, slots=1)], part.rows

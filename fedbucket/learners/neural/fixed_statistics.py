@@ -12,7 +12,7 @@ from torch.nn import Module
 
 from fedbucket.learners.neural.torch_internals import is_batch_norm
 from fedbucket.protocol.moment_weights import allows_moment_weights, follows_version_3
-from fedbucket.protocol.scales import USUAL_ROUNDS, list_standardize_layers
+from fedbucket.protocol.scales import USUAL_ROUNDS, list_scaling_layers
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.tuning_record import read_tensor_rates
 from fedbucket.protocol.weights.layout import Layout
@@ -47,7 +47,7 @@ def plan_statistics(module: Module, settings: FederationSettings, model: Layout,
     if not follows_version_3(settings) or not _has_pretrained_norms(module, model):
         return StatisticsPlan(is_fixed=is_late)
     # Fitting `Standardize` takes a varying number of rounds, and the round after the most of them surely trains.
-    last_measured_round = USUAL_ROUNDS if list_standardize_layers(model.tensors) else 0
+    last_measured_round = USUAL_ROUNDS if list_scaling_layers(model.tensors) else 0
     is_fixed = is_late or round_ > last_measured_round
     return StatisticsPlan(is_fixed, _WARMUP_STEPS, _PRETRAINED_FACTOR)
 

@@ -21,10 +21,16 @@ from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.derived_buffers import list_derived_buffers, refresh_buffers
+from fedbucket.learners.neural.scaling.distance import balance_targets
+from fedbucket.learners.neural.scaling.layers import find_added_layers
+from fedbucket.learners.neural.scaling.placement import add_scaling
+from fedbucket.learners.neural.standardize import ColumnScales
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into, view_floating
 from fedbucket.learners.tasks.code import derive_seed
 from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.protocol.added_scaling import drop_idle_layers, list_added_layers
+from fedbucket.protocol.scales import SCALES
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 
@@ -34,6 +40,7 @@ def build_trial_model(task: Task, settings: FederationSettings, device: str) -> 
     seed = derive_seed(settings.train.seed, "initial weights")
     is_private = settings.uses_dp
     module = task.model(seed)
+    add_scaling(task, module, settings)
     if is_private:
         with task.blamed("model()"):
             convert_batch_norms(module, settings.train.batch_norm)
@@ -54,17 +61,30 @@ def build_global_model(
         checks_base: whether to verify the digest of the frozen weights.
     """
     module = task.model(seed=0)
-    own_model = None
     require_model_without_base(task, module, model)  # the coordinator must not replace the task's base
+    tensors = {}
     if verdicts is not None:
         # Keep the initial values of all that `load_into` will overwrite: the file's tensors, and the buffers that it
         # recomputes from them.
         overwritten_names = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
         tensors = _keep_initial_tensors(task, module, overwritten_names)
+    load_into(module, model, checks_base, is_for_round=True)
+    balance_targets(task, module)
+    own_model = None
+    if verdicts is not None:
+        tensors |= _list_unfitted_scaling(module)  # trials must not use the coordinator's centres and scales
         own_model = OwnModel(tensors, bind_base(task, seed=0, model=model), verdicts, view_floating(model))
-    load_into(module, model, checks_base)
     require_finite_weights(module)
     return module, own_model
+
+
+def _list_unfitted_scaling(module: Module) -> dict[str, Tensor]:
+    """Return the tensors that the module's added layers had before they were fitted."""
+    tensors: dict[str, Tensor] = {}
+    for name, layer in find_added_layers(module).items():
+        unfitted = ColumnScales(layer.features, layer.dim).to(layer.centre.dtype)
+        tensors |= unfitted.state_dict(prefix=f"{name}.")
+    return tensors
 
 
 def _keep_initial_tensors(task: Task, module: Module, names: set[str]) -> dict[str, Tensor]:
@@ -85,14 +105,14 @@ class GlobalModels:
     ) -> tuple[Module, OwnModel | None]:
         """Return the module with the global weights and, under example-level privacy, the task's initial weights."""
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
-        # A verdict also depends on which batch norms became group norms, which a parent can change between rounds.
-        # So these conversions are part of the cache key. Otherwise a verdict would depend on the round in which its
-        # shape was first seen, and so one example could affect how the other examples of its shape are computed.
-        recorded_groups = {name: array for name, array in layout.load(model).items() if name.endswith(GROUPS)}
-        conversions = [(name, groups.tobytes()) for name, groups in recorded_groups.items()]
+        # A verdict also depends on which batch norms became group norms, and on the added scaling layers. A parent can
+        # change both between rounds, so they are part of the cache key. Otherwise a verdict would depend on the round
+        # in which its shape was first seen, and so one example could affect how the others of its shape are computed.
+        arrays = drop_idle_layers(layout.load(model), is_fitting=SCALES in layout.layout_of(model).metadata)
+        conversions = [(name, array.tobytes()) for name, array in arrays.items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:
-            cache_key = (settings.name, task, *conversions)
+            cache_key = (settings.name, task, *conversions, *list_added_layers(arrays))
             verdicts = self._verdicts[cache_key]
         return build_global_model(task, model, verdicts, checks_base)
 

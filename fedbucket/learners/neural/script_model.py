@@ -19,13 +19,14 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
-from fedbucket.learners.neural.checks.input_checks import loads_without_own_code, note_large_inputs, note_large_targets
+from fedbucket.learners.neural.checks.input_checks import has_large_rows, loads_without_own_code, note_large_targets
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.checks.similar_examples import warn_of_similar_examples
 from fedbucket.learners.neural.data.script_data import measure_output_widths, to_dataset
 from fedbucket.learners.neural.devices import find_module_device
 from fedbucket.learners.neural.faulty_examples import find_faulty_examples, warn_of_faulty_examples
 from fedbucket.learners.neural.first_model import initial_model
+from fedbucket.learners.neural.fresh_embeddings import list_default_embeddings
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.joining import LocalOnly, evaluate_joining
 from fedbucket.learners.neural.keras_models import has_keras_layers
@@ -40,10 +41,12 @@ from fedbucket.learners.neural.preparation.model_comparison import ModelComparis
 from fedbucket.learners.neural.private_score.own_scores import join_scores
 from fedbucket.learners.neural.private_score.site_scorer import SCORED_SPLIT
 from fedbucket.learners.neural.script_modes import suspend_script_modes
-from fedbucket.learners.neural.standardize import Standardize
+from fedbucket.learners.neural.standardize import ColumnScales
 from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.learners.neural.weights import add_tied_names, find_ties, load_into
 from fedbucket.learners.results.scores import drop_label_metrics
+from fedbucket.learners.tasks.input_scale import LARGE_INPUTS
+from fedbucket.protocol.added_scaling import list_input_layers
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -71,11 +74,18 @@ class InitialModel:
 
 
 @suspend_script_modes()
-def build_initial_model(model: Any, settings: FederationSettings) -> InitialModel:
+def build_initial_model(model: Any, settings: FederationSettings, loss: Any = None) -> InitialModel:
     """Build global model 0 as for a task: without the frozen base, and with batch normalisation converted under DP."""
-    task = _build_task_without_data(model, "new_from_model()")
+    task = _build_task_without_data(model, "new_from_model()", loss)
     with keep_generators():
-        content = initial_model(task, settings, publishes_spare_heads=isinstance(model, Module))
+        is_module = isinstance(model, Module)
+        content = initial_model(
+            task,
+            settings,
+            publishes_spare_heads=is_module,
+            knows_loss=loss is not None,
+            fresh_embeddings=list_default_embeddings(model) if is_module else (),
+        )
         module = task.model(seed=0)
     trained = {name for name, weight in module.named_parameters(remove_duplicate=False) if weight.requires_grad}
     floating = {tensor.name for tensor in layout.layout_of(content).floating}
@@ -243,7 +253,7 @@ class ScriptModel:
         arguments = (client, loss, collate, scores)
         with training_in_script():
             if self._training is None or arguments != self._checked_arguments:
-                self._training = self._prepare_training(client, assignment.settings, loss, collate, scores)
+                self._training = self._prepare_training(client, assignment, loss, collate, scores)
                 self._checked_arguments = arguments
             # No digest identifies a script's code, so a checkpoint could not be resumed safely.
             return self._training(replace(assignment, checkpointer=NO_CHECKPOINTS))
@@ -283,15 +293,17 @@ class ScriptModel:
         return replace(task, has_batch_loss=self._has_local_epochs)
 
     def _prepare_training(
-        self, client: ClientSettings, settings: FederationSettings, loss: Any, collate: Any, scores: Any
+        self, client: ClientSettings, assignment: Assignment, loss: Any, collate: Any, scores: Any
     ) -> LocalTraining:
         """Run the preflight checks that a deployed client runs for a task, and return its trainer."""
+        settings = assignment.settings
         task = self._make_task("round.train()", loss=loss, collate=collate, scores=join_scores(scores))
         dataset = task.data(client.data, "train")
         assert dataset is not None, "train() has stored the script's data set"
         notes = check_task(task, dataset, settings, client.device)
-        if settings.is_self_tuning and loads_without_own_code(task, self._dataset):
-            notes += note_large_inputs(task, self._dataset)
+        is_unscaled = settings.protects_examples and not list_input_layers(layout.layout_of(assignment.model).tensors)
+        if is_unscaled and loads_without_own_code(task, self._dataset) and has_large_rows(task, self._dataset):
+            notes.append(f"{LARGE_INPUTS}. Ignore this if the model's own code scales them")
         notes += note_large_targets(task, dataset, settings)
         roster_entry = settings.declared(client.id)
         example_count = len(self._dataset)
@@ -324,8 +336,8 @@ def build_task(functions: dict[str, Any], name: str) -> Task:
     return replace(task_of(defined_functions, version=""), path=Path(name), template=template)
 
 
-def _build_task_without_data(model: Any, name: str) -> Task:
-    return build_task({"model": make_builder(model), "data": lambda *_: None}, name)
+def _build_task_without_data(model: Any, name: str, loss: Any = None) -> Task:
+    return build_task({"model": make_builder(model), "data": lambda *_: None, "loss": loss}, name)
 
 
 @suspend_script_modes()
@@ -366,6 +378,6 @@ def _reinitialise(module: Module) -> None:
             is_trained = all(weight.requires_grad for weight in layer.parameters())
             if is_built_in and is_trained and hasattr(layer, "reset_parameters"):
                 layer.reset_parameters()
-            if isinstance(layer, Standardize):  # the parent's scales could make every synthetic row look the same
+            if isinstance(layer, ColumnScales):  # the parent's scales could make every synthetic row look the same
                 layer.centre.zero_()
                 layer.scale.fill_(1.0)

@@ -20,6 +20,7 @@ from fedbucket.learners.neural.master_weights import is_16_bit
 from fedbucket.learners.neural.metrics.evaluation import run_batches
 from fedbucket.learners.neural.metrics.risks import find_scores
 from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.added_scaling import TARGET_SCALING
 from fedbucket.protocol.errors import TaskError
 
 OutputLayer: TypeAlias = nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
@@ -49,7 +50,7 @@ def adapt_output_layer(
     if not isinstance(first.targets, Tensor) or not first.targets.is_floating_point():
         return None
     layer = find_output_layer(task, module, dataset, device)
-    if layer is None or type(layer) is not nn.Linear:
+    if layer is None or type(layer) is not nn.Linear or hasattr(layer, TARGET_SCALING):
         return None
 
     examples = len(cast(Sized, dataset))

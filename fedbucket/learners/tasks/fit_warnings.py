@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from fedbucket.learners.tasks.failed_training import CLEAR_MASS
 from fedbucket.learners.tasks.scale_results import read_scales, warn_of_unknown_scales
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.notices import Notice
@@ -24,7 +25,6 @@ _MAX_REMAINING_SHARE = 0.2
 # The clip norm aims at a share of at most 0.35. From one half on, the clipped examples cannot balance the others.
 _MAX_CLIPPED_SHARE = 0.42
 _CLIPPED_SHARE_MARGIN = 0.7  # the standard deviation of (clipped − 0.42·mass), relative to that of `clipped`
-_CLEAR_MASS = 3  # standard deviations of the noise
 _MAX_SPEED = 0.8  # a share of the speed at which Adam follows a constant gradient
 _LATE_SHARE = 0.25  # the last share of the rounds, over which that speed is measured
 _HUGE_NORM = 5e4  # a first clip norm; under a squared error, targets of about 10,000 exceed it
@@ -39,9 +39,10 @@ _LESS_NOISE = "A new study needs more examples or a larger ε."
 
 
 def list_fit_warnings(store: Store, settings: FederationSettings, round_: int) -> list[Notice]:
-    """Return the warnings about global model `round_`: on its input scales, and on FedAdam's private steps."""
+    """Return the warnings about global model `round_`: on its scales, and on FedAdam's private steps."""
     model = open_model(store, settings.name, round_)
     notices = list(warn_of_unknown_scales(read_scales(model), settings.uses_dp))
+    notices += warn_of_unknown_scales(read_scales(model, of_targets=True), settings.uses_dp, of_targets=True)
     if settings.is_self_tuning:
         notices += judge_tuned_fit(read_tuning_record(model.layout.metadata), settings)
     if has_fixed_tuning(settings) and _still_moves_fast(store, settings, round_):
@@ -57,7 +58,7 @@ def judge_tuned_fit(record: TuningRecord | None, settings: FederationSettings) -
         yield Notice("not-converged", _NOT_CONVERGED, "The model has had hardly any training step.", "Use more rounds.")
         return
     if record.remaining_gradient > _MAX_REMAINING_SHARE * max(record.recent_mass, record.recent_noise):
-        remedy = f"In a new study, use more rounds. If the data are numbers, you can also {_SCALING}."
+        remedy = "In a new study, use more rounds."
         if isinstance(settings.strategy, FedAdaptive) and settings.strategy.weight_decay:
             remedy += " A smaller strategy.weight_decay may help too."
         yield Notice("not-converged", _NOT_CONVERGED, "The examples' gradients still pointed the same way.", remedy)
@@ -72,7 +73,7 @@ def judge_tuned_fit(record: TuningRecord | None, settings: FederationSettings) -
             "The clip norm stayed too small for the largest gradients.",
             f"{_CALIBRATION} If they differ, a new study needs more rounds, more examples or a larger ε.",
         )
-    elif record.recent_mass < _CLEAR_MASS * record.recent_noise:
+    elif record.recent_mass < CLEAR_MASS * record.recent_noise:
         yield Notice(
             "unchecked-fit",
             "Clipping may have biased the model: a rare event may be predicted far too low.",

@@ -30,6 +30,7 @@ from fedbucket.protocol.sums import Total
 
 OUT_OF_RANGE = "many values were outside the range from 0 to 1"
 
+_CHANCE_MARGIN = 0.02
 _CHANCE_AUC = 0.5
 _MIN_CLAMPED_CLARITY = 3.5  # standard deviations; noise alone must rarely withhold one of 16 scores
 _MIN_EVENT_CLARITY = 5  # standard deviations of the noise that the events need for predicted over observed
@@ -42,11 +43,13 @@ class PrivateScore:
     Attributes:
         failed: the number of failed examples; None unless it stands out from the noise.
         may_be_chance: whether the interval of the accuracy or the AUC reaches down to that of a constant prediction.
+        is_at_chance: whether the estimate itself is hardly above that, too.
     """
 
     evaluation: Evaluation
     failed: Estimate | None = None
     may_be_chance: bool = False
+    is_at_chance: bool = False
 
 
 class _PooledRounds:
@@ -102,7 +105,13 @@ def estimate_score(record: ScoreRecord, names: Sequence[str], sampling_probabili
     largest_class = (float(pooled.total.values[CLASSES].max()) + pooled.total.noise_sd) / CLASS_WEIGHT
     accuracy = means["accuracy"]
     may_be_chance = isinstance(accuracy, Estimate) and accuracy.ends[0] <= largest_class / count.value
-    return PrivateScore(gather_metrics(means, examples), failed, may_be_chance)
+    majority_share = (largest_class - pooled.total.noise_sd / CLASS_WEIGHT) / count.value
+    is_at_chance = may_be_chance and _is_at_chance(accuracy, majority_share)
+    return PrivateScore(gather_metrics(means, examples), failed, may_be_chance, is_at_chance)
+
+
+def _is_at_chance(estimate: Estimate | str, chance: float) -> bool:
+    return isinstance(estimate, Estimate) and estimate.value < chance + _CHANCE_MARGIN
 
 
 def _list_clamped_scores(pooled: _PooledRounds, names: Sequence[str]) -> list[str]:
@@ -141,7 +150,9 @@ def _estimate_risks(record: ScoreRecord, sampling_probability: float) -> tuple[P
     auc, ratio = _estimate_auc_and_ratio(risks)
     # A nearly constant risk fills one bin, so its AUC is withheld as too wide. That must not hide the warning.
     may_be_chance = auc.ends[0] <= _CHANCE_AUC if isinstance(auc, Estimate) else auc == TOO_WIDE
-    return PrivateScore(gather_metrics({"auc": auc, RATIO: ratio}, examples), may_be_chance=may_be_chance), examples
+    is_at_chance = may_be_chance and _is_at_chance(auc, _CHANCE_AUC)
+    evaluation = gather_metrics({"auc": auc, RATIO: ratio}, examples)
+    return PrivateScore(evaluation, may_be_chance=may_be_chance, is_at_chance=is_at_chance), examples
 
 
 def _estimate_auc_and_ratio(risks: RiskCounts) -> tuple[Estimate | str, Estimate | str]:

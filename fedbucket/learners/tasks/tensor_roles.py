@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.public import parse_buffers
-from fedbucket.protocol.scales import StandardizeTensors, list_standardize_layers
+from fedbucket.protocol.scales import StandardizeTensors, list_scaling_layers
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights.layout import Layout
 from fedbucket.wording import join_first_few
@@ -55,7 +55,7 @@ def list_statistics(names: Collection[str]) -> set[str]:
         is_variance = mean_name != name
         if is_variance and mean_name in names:
             statistics |= {name, mean_name}
-    for layer in list_standardize_layers(names):
+    for layer in list_scaling_layers(names):
         statistics.update(StandardizeTensors.of(layer))
     return statistics
 

@@ -9,7 +9,7 @@ from fedbucket.local.doubtful_columns import record_doubtful_columns
 from fedbucket.local.emulators.placement import Placement
 from fedbucket.local.federation import create_ledgers
 from fedbucket.local.pool import Pool
-from fedbucket.local.preflight import check_clients, require_identical_task_copies
+from fedbucket.local.preflight import check_clients, check_units, require_identical_task_copies
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.reports.content.study_notices import list_launch_notices
@@ -53,6 +53,7 @@ def prepare_run(
             if federation.local.test is not None:
                 pool.call("check_test_set")
             model = pool.call("first_model", init.resolve() if init else None)
+            check_units(pool, settings, model)
 
     plan = describe_noise_level(settings, model) if settings.uses_sums else None  # the report has a network's noise
     for text in (describe_learned_columns(settings), plan):

@@ -190,7 +190,7 @@ def _describe_updates(settings: FederationSettings) -> SummaryLine:
         notes += (f"The last {SCORING_ROUNDS} score the model on held-out examples, covered by ε.",)
     if not settings.uses_dp:
         if settings.table is None and can_fit_scales(settings):
-            notes += ("If the model has a Standardize layer, the first ones are exact histograms of its inputs.",)
+            notes += ("If the study scales the inputs or the targets, the first ones are exact histograms of those.",)
         if allows_moment_weights(settings):
             notes += ("Model updates also hold the sizes of our gradients, which doubles the uploads.",)
         if follows_version_2(settings) and has_unequal_steps(settings):

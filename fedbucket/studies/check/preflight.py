@@ -107,7 +107,7 @@ def _check_and_time(site: Site[Any]) -> Preflight:
 
     If ε protects an example, refuse a task whose preprocessing lets one row affect others.
     """
-    notes = list(site.check().notes)
+    notes = [*site.check().notes, *site.check_units()]
     guarantee = site.settings.guarantee
     dependence = None
     if guarantee is not None and guarantee.unit == "example":

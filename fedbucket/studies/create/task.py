@@ -3,7 +3,7 @@
 Replace both functions with your own. For anything but classification, also define loss(output, target) and
 metrics(output, target). They default to cross entropy and accuracy.
 
-If your inputs are in their own units, import fedbucket and start the model with fedbucket.Standardize(FEATURES).
+A private study scales inputs in their own units. Without privacy, start the model with fedbucket.Standardize(FEATURES).
 
 The sample data are made up, and class 1 is an infection. Each hospital's patients have only one of its three strains.
 The patients of the test set have any of them.

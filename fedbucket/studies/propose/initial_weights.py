@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.tasks.tensor_roles import list_untrained
 from fedbucket.learners.tasks.training_plan import add_training_plan
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import Origin
@@ -23,12 +24,13 @@ from fedbucket.protocol.errors import (
 )
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.earlier_training import follow_origins, trace_origins, warn_of_earlier_training
-from fedbucket.protocol.public import BASE, read_settings
+from fedbucket.protocol.public import BASE, BUFFERS, make_buffer_metadata, parse_buffers, read_settings
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.retired import require_current_methods
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
 from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.earlier_scaling import Weights, strip_scaling
 from fedbucket.studies.propose.preparation import PreparedStudy
 from fedbucket.wording import series
 
@@ -36,8 +38,8 @@ from fedbucket.wording import series
 def continue_training(store: Store, prepared: PreparedStudy) -> tuple[PreparedStudy, Origin]:
     """Return a derived study that starts from the earlier study's final weights, and that origin.
 
-    The new study's own initial model supplies the metadata and the names of the tensors. Nothing else that the earlier
-    rounds have left in the final model, such as an optimizer's state, is taken over.
+    The new study's own initial model supplies the metadata, and the earlier one the names of the tensors. Nothing else
+    that the earlier rounds have left in the final model, such as an optimizer's state, is taken over.
 
     Raises:
         SettingsError: the new study has another model, or one without trained weights.
@@ -56,19 +58,25 @@ def continue_training(store: Store, prepared: PreparedStudy) -> tuple[PreparedSt
         raise SettingsError("--continue", [f"{problem}: leave it out, and set more rounds"])
     final_weights = layout.load(_read_trained_model(store, earlier))
     earlier_model = store.read(str(keys.InitialModel(earlier.name)), limit=ANY_SIZE)
-    if _describe_model(earlier, earlier_model) != _describe_model(settings, prepared.model):
+    earlier_weights, new_weights = strip_scaling(earlier_model, prepared.model)  # the earlier study's scaling is kept
+    earlier_description = _describe_model(earlier, earlier_model, earlier_weights)
+    if earlier_description != _describe_model(settings, prepared.model, new_weights):
         problem = f"expected the same tensors and frozen weights as in {earlier.name}"
         if settings.table is not None:
             problem += ", and the same [table] and train.seed"
         raise SettingsError("--continue", [f"{problem}: undo that change, or leave out --continue"])
 
-    weights = {name: final_weights[name] for name in layout.load(prepared.model)}
-    initial_metadata = layout.layout_of(prepared.model).metadata
+    weights = {name: final_weights[name] for name in layout.load(earlier_model)}
+    initial_metadata = dict(layout.layout_of(prepared.model).metadata)
+    buffers = parse_buffers(initial_metadata, settings.name) & weights.keys()
+    initial_metadata.pop(BUFFERS, None)
+    initial_metadata |= make_buffer_metadata(settings, buffers | list_untrained(settings, weights))
     metadata = add_training_plan(settings, weights, initial_metadata)
     model = layout.dump(weights, metadata)
     origin = Origin(source="final", study=earlier.name)
     notices = warn_of_trained_weights(store, settings, origin)
-    return replace(prepared, model=model).with_notices(notices), origin
+    kept = tuple(notice for notice in prepared.notices if notice.code != "unscaled-inputs")  # the units are set
+    return replace(prepared, model=model, notices=kept).with_notices(notices), origin
 
 
 def find_origin(store: Store, prepared: PreparedStudy, has_file: bool = False) -> Origin | None:
@@ -160,10 +168,10 @@ def _read_trained_model(store: Store, study: FederationSettings) -> bytes:
     return model
 
 
-def _describe_model(settings: FederationSettings, model: bytes) -> dict[str, object]:
+def _describe_model(settings: FederationSettings, model: bytes, weights: Weights) -> dict[str, object]:
     """Return what must be equal for one study's weights to mean the same in another."""
     description: dict[str, object] = {
-        "tensors": {name: (array.dtype, array.shape) for name, array in layout.load(model).items()},
+        "tensors": {name: (array.dtype, array.shape) for name, array in weights.items()},
         "frozen weights": layout.layout_of(model).metadata.get(BASE),
     }
     if settings.table is not None:

@@ -1,4 +1,4 @@
-"""A site warns of inputs that need scaling, and still sends its update."""
+"""A site warns of large inputs that the study cannot scale, and still sends its update."""
 
 import numpy as np
 import pytest
@@ -8,7 +8,7 @@ from torch import nn
 import fedbucket
 from tests.support.federations.connected import Federation, poll
 
-WARNING = "fedbucket.Standardize"
+WARNING = "this study cannot scale them"
 TARGETS = np.full((16, 1), 120, np.float32)
 AGES = {
     "in years": (np.linspace(20, 80, 16), True),
@@ -27,7 +27,7 @@ def gradients(weights, batch, seeds):
 @pytest.mark.parametrize(("ages", "is_warned"), AGES.values(), ids=AGES)
 def test_only_an_input_that_is_mostly_large_gets_a_warning(tmp_path, caplog, ages, is_warned, is_pytorch):
     model = nn.Linear(2, 1, bias=False)
-    fedbucket.new_from_model(tmp_path / "loop", model, {"north": 16})
+    fedbucket.new_from_model(tmp_path / "loop", model, {"north": 16}, rounds=10 if is_pytorch else 100)
     inputs = np.column_stack([ages, np.arange(16) % 2]).astype(np.float32)
     round_ = poll(Federation(tmp_path).connect())
     if is_pytorch:

@@ -137,8 +137,10 @@ def test_old_rounds_leave_memory_and_a_poor_fit_is_still_reported(monkeypatch, c
     monkeypatch.setattr(rehearsal, "write_results", count_and_write)
     monkeypatch.setattr(rehearsal, "_MEMORY_FOR_UPDATES", 1)
     rows = (TEST[0], TEST[1] + 50_000)
+    model = nn.Linear(2, 1)
+    model.load_state_dict({"weight": torch.tensor([[1.0, 1.0]]), "bias": torch.tensor([2.0])})  # it keeps its units
     with pytest.warns(fedbucket.StudyWarning) as warned:
-        simulate(data=rows, sites=3, loss=nn.MSELoss(), test=rows, rounds=24, clip_norm=clip_norm)
+        simulate(model, data=rows, sites=3, loss=nn.MSELoss(), test=rows, rounds=24, clip_norm=clip_norm)
     assert {"not-converged", "no-better-than-constant"} <= {warning.message.args[0].code for warning in warned}
     assert len(stored) <= 12
 
@@ -182,9 +184,11 @@ def test_the_constant_minimises_a_classifiers_own_loss():
 
 
 @pytest.mark.lengthy
-def test_large_inputs_are_named_in_the_result():
-    run = simulate(data={"north": (TEST[0] + 60, TEST[1])}, rounds=20, test=None)
-    assert "fedbucket.Standardize(" in repr(run.result)
+def test_a_trained_models_large_inputs_are_named_in_the_result():
+    model = nn.Linear(2, 1)
+    model.load_state_dict({"weight": torch.tensor([[1.0, -1.0]]), "bias": torch.tensor([2.0])})
+    run = simulate(model, data={"north": (TEST[0] + 60, TEST[1])}, rounds=20, test=None)
+    assert "Some inputs are mostly beyond ±5" in repr(run.result)
 
 
 @pytest.mark.lengthy

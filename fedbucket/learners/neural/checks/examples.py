@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
 from fedbucket.learners.neural.checks.data_checks import describe_missing_rows, describe_non_finite
-from fedbucket.learners.neural.checks.input_checks import standardizes
+from fedbucket.learners.neural.checks.input_checks import fills_gaps
 from fedbucket.learners.neural.checks.row_independence import check_row_independence
 from fedbucket.learners.neural.data.batches import in_memory
 from fedbucket.learners.neural.data.collation import tensors_of_task
@@ -89,16 +89,16 @@ def list_data_warnings(
     if actual > entry.examples or not declares_upper_bound:  # `check` and `approve` judge whether the bound is loose
         warnings.append(describe_wrong_count(task, source, actual, entry))
     if tensors:  # None if the examples are loaded on demand, or if the task collates them itself
-        warnings.append(describe_unusable_values(task, tensors))
+        warnings.append(describe_unusable_values(task, tensors, settings))
     if guarantee is not None and guarantee.unit == "example":
         dependence_warning = check_row_independence(task, source)  # raises, or returns a warning or None
         warnings.append(dependence_warning)
     return [warning for warning in warnings if warning]
 
 
-def describe_unusable_values(task: Task, tensors: tuple[Tensor, ...]) -> str | None:
+def describe_unusable_values(task: Task, tensors: tuple[Tensor, ...], settings: FederationSettings) -> str | None:
     inputs, *targets = tensors
-    if inputs.isnan().any() and standardizes(task):  # the layer reads NaN as a missing value
+    if inputs.isnan().any() and fills_gaps(task, settings):  # a scaling layer reads NaN as a missing value
         inputs = inputs.masked_fill(inputs.isnan(), 0)
     return describe_non_finite((inputs, *targets))
 

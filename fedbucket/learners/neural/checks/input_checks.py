@@ -2,7 +2,8 @@
 
 import warnings
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -10,16 +11,21 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.nn import Embedding, EmbeddingBag, Module
+from torch.nn import GroupNorm, LayerNorm, Module
 from torch.utils.data import Subset, TensorDataset
 
 from fedbucket.client.privacy.bounded_step import INPUTS
+from fedbucket.learners.neural.data.batches import NestedTensorDataset
 from fedbucket.learners.neural.data.collation import load_row
-from fedbucket.learners.neural.data.script_data import NestedTensorDataset
-from fedbucket.learners.neural.data.structures import call_model, list_tensors, ungroup_rows
+from fedbucket.learners.neural.data.structures import call_model, list_tensors, to_device, ungroup_rows
+from fedbucket.learners.neural.exact_scales import fit_exact_scales
 from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.model_building import build_global_model, build_trial_model
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
-from fedbucket.learners.neural.per_example.layer_inputs import Recorded, record_columns
+from fedbucket.learners.neural.scaling.observation import Recorded, record_columns
+from fedbucket.learners.neural.scaling.placement import add_scaling
+from fedbucket.learners.neural.scaling.untrained import is_untrained
 from fedbucket.learners.neural.standardize import (
     FOLLOWS_TRAINED_LAYER,
     Standardize,
@@ -28,42 +34,97 @@ from fedbucket.learners.neural.standardize import (
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.tasks.input_scale import (
     LARGE_INPUTS,
-    LARGE_INPUTS_BESIDE_CODES,
     has_large_inputs,
     spread_sample,
 )
-from fedbucket.protocol.errors import FeatureCountError, UnsupportedModel
+from fedbucket.protocol.added_scaling import is_for_targets
+from fedbucket.protocol.errors import FeatureCountError, TaskError, UnsupportedModel
+from fedbucket.protocol.scales import list_scaling_layers
 from fedbucket.protocol.settings import FederationSettings
+
+_Arrays = dict[Any, NDArray[np.float32]]
 
 _REACHABLE_TARGET = 1000  # in 100 rounds of one exact step, a weight moves by at most a few times this
 _LARGE_TARGETS = (
-    f"the targets are mostly beyond ±{_REACHABLE_TARGET:,}, which one step per round without noise may never reach. "
-    "Divide them by a public constant, as in price / 100_000, or use local_epochs=1"
+    f"the targets are mostly beyond ±{_REACHABLE_TARGET:,}, and this study cannot scale them, so one step per round "
+    "may never reach them. Divide them by a public constant, as in price / 100_000, or use local_epochs=1"
 )
 
 
-def note_large_inputs(task: Task, dataset: Any) -> list[str]:
-    """Return a note if the inputs of most sampled rows are large. No row can make this fail."""
+def note_large_inputs(
+    task: Task, dataset: Any, settings: FederationSettings, device: str, initial: bytes | None = None
+) -> list[str]:
+    """Return a note if a private study would train on large inputs as they come. The model is run on real rows.
+
+    Args:
+        initial: the model 0 of a run on this machine; None to build it from the task.
+
+    Raises:
+        TaskError: `initial` is given and untrained, so that no training has set its units.
+    """
+    if not settings.protects_examples or settings.table is not None or not has_large_rows(task, dataset):
+        return []
+    with keep_generators():
+        if initial is None:
+            module, _ = build_trial_model(task, settings, device)
+        else:
+            module, _ = build_global_model(task, initial, checks_base=False)
+    must_stop = initial is not None and is_untrained(module)
+    if not _gets_large_inputs(task, module, dataset, device):
+        return []
+    if must_stop:
+        raise TaskError(LARGE_INPUTS)
+    return [LARGE_INPUTS]
+
+
+def has_large_rows(task: Task, dataset: Any) -> bool:
+    """Return whether the inputs of most sampled rows are large. No row can make this fail."""
     indices = range(len(dataset))[spread_sample(len(dataset))]
-    by_position_and_shape = defaultdict(list)
-    has_integers = False
+    rows = []
     for index in indices:
         with suppress(Exception):  # training counts such a row as 0
             inputs, _, _ = load_row(task, dataset, index)
-            for position, tensor in enumerate(list_tensors(ungroup_rows(inputs))):
-                if tensor.is_floating_point():
-                    by_position_and_shape[position, tensor.shape].append(_to_array(tensor))
-                else:
-                    has_integers = True
-    usual_inputs = [np.stack(rows) for rows in by_position_and_shape.values() if len(rows) > len(indices) / 2]
-    if not has_large_inputs(usual_inputs):
-        return []
-    with keep_generators():
-        module = task.model(seed=0)
-    if find_standardize(module) is not None:
-        return []
-    has_embeddings = any(isinstance(layer, Embedding | EmbeddingBag) for layer in module.modules())
-    return [LARGE_INPUTS_BESIDE_CODES if has_integers or has_embeddings else LARGE_INPUTS]
+            rows.append(_to_arrays(dict(enumerate(list_tensors(ungroup_rows(inputs))))))
+    return _are_mostly_large(rows, len(indices))
+
+
+@restores_loss
+def _gets_large_inputs(task: Task, module: Module, dataset: Any, device: str) -> bool:
+    """Return whether large inputs reach a trained layer of a study's initial model, once its scaling is fitted."""
+    sample = Subset(dataset, range(len(dataset))[spread_sample(len(dataset))])
+    rows: list[_Arrays] = []
+
+    def record(layer: Module, args: tuple[Any, ...], _: Any) -> None:
+        for inputs in list_tensors(args[:1]):
+            is_normalised = isinstance(layer, GroupNorm | LayerNorm) and inputs.ndim > 2  # such as an image
+            if not is_normalised:
+                rows[-1] |= _to_arrays({layer: inputs})
+
+    with suppress(TaskError), keep_generators(), ExitStack() as hooks:
+        fit_exact_scales(task, module, sample, device)
+        module.to(device).eval()
+        for layer in filter(_takes_unscaled_inputs, module.modules()):
+            hooks.enter_context(layer.register_forward_hook(record))
+        for index in range(len(sample)):
+            rows.append({})
+            with torch.no_grad(), task.blamed("training"):
+                call_model(module, to_device(ungroup_rows(load_row(task, sample, index).inputs), device))
+    return _are_mostly_large(rows, len(sample))
+
+
+def _are_mostly_large(rows: Sequence[_Arrays], tried: int) -> bool:
+    """Return whether one value is large in most rows. Only arrays of the same key and shape are compared."""
+    by_key_and_shape = defaultdict(list)
+    for row in rows:
+        for key, array in row.items():
+            by_key_and_shape[key, array.shape].append(array)
+    return has_large_inputs(np.stack(arrays) for arrays in by_key_and_shape.values() if len(arrays) > tried / 2)
+
+
+def _takes_unscaled_inputs(layer: Module) -> bool:
+    """Return whether a layer is trained, and has no child, such as a scaling layer, that gets its input first."""
+    is_trained = any(weight.requires_grad for weight in layer.parameters())
+    return is_trained and not any(True for _ in layer.children())
 
 
 def note_large_targets(task: Task, dataset: Any, settings: FederationSettings) -> list[str]:
@@ -78,13 +139,22 @@ def note_large_targets(task: Task, dataset: Any, settings: FederationSettings) -
         amounts = [tensor for tensor in list_tensors(targets) if tensor.is_floating_point()]
         if any((tensor.abs() > _REACHABLE_TARGET).any() for tensor in amounts):
             large_rows += 1
-    return [_LARGE_TARGETS] if large_rows > len(indices) / 2 else []
+    if large_rows <= len(indices) / 2 or any(map(is_for_targets, _list_scaling(task, settings))):
+        return []
+    return [_LARGE_TARGETS]
 
 
-def standardizes(task: Task) -> bool:
-    """Return whether the task's model has a `Standardize` layer."""
+def fills_gaps(task: Task, settings: FederationSettings) -> bool:
+    """Return whether the study reads a missing input as its centre."""
+    return not all(map(is_for_targets, _list_scaling(task, settings)))
+
+
+def _list_scaling(task: Task, settings: FederationSettings) -> list[str]:
+    """Return the scaling layers of the model with which a study of this task starts."""
     with keep_generators():
-        return find_standardize(task.model(seed=0)) is not None
+        module = task.model(seed=0)
+    add_scaling(task, module, settings)
+    return list_scaling_layers(module.state_dict())
 
 
 def check_standardize(task: Task, general: GeneralPath, row: Row) -> None:
@@ -106,7 +176,7 @@ def check_standardize(task: Task, general: GeneralPath, row: Row) -> None:
 
 def _trace(model: Module, layer: Standardize, inputs: Any, _: Any) -> Recorded:
     recorded: Recorded = {}
-    with record_columns(layer, recorded):
+    with record_columns(INPUTS, layer, recorded):
         call_model(model, inputs)
     return recorded
 
@@ -118,5 +188,7 @@ def loads_without_own_code(task: Task, dataset: Any) -> bool:
     return type(dataset) in (TensorDataset, NestedTensorDataset) and not task.has_own_collate
 
 
-def _to_array(tensor: Tensor) -> NDArray[np.float32]:
-    return tensor.detach().cpu().float().numpy()
+def _to_arrays(tensors: Mapping[Any, Tensor]) -> _Arrays:
+    """Return copies of the dense floating-point tensors."""
+    dense = {key: value for key, value in tensors.items() if value.layout == torch.strided}
+    return {key: value.float().numpy(force=True).copy() for key, value in dense.items() if value.is_floating_point()}

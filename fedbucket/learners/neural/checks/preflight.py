@@ -26,7 +26,7 @@ from torch.utils.data import Dataset, Subset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT, count_slots
-from fedbucket.learners.neural.checks.input_checks import check_standardize, note_large_inputs, note_large_targets
+from fedbucket.learners.neural.checks.input_checks import check_standardize, note_large_targets
 from fedbucket.learners.neural.checks.loss_checks import check_loss, explaining_shapes
 from fedbucket.learners.neural.checks.state_checks import (
     DEPENDS_ON_ORDER,
@@ -177,8 +177,6 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         raise UnsupportedModel(f"{task.path}: {COMPARES_ROWS}; nothing was charged")
 
     notes = [zeros_note] if total.non_finite else []
-    if settings.is_self_tuning:
-        notes += note_large_inputs(task, sample)
     chooser = PathChooser(own_model.make_general_path(module, task.loss), own_model)
     notes += _note_general_path(task, sum_rows, chooser)
     if client.micro_batch is None:

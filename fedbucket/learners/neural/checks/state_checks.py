@@ -175,8 +175,8 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
     for name in sorted(names):
         yield (
             f"batch normalisation of the inputs (layer {name!r}) cannot learn the columns' scales under differential "
-            "privacy, so the model may be much worse. Unless --init gives it trained statistics, remove the layer and "
-            "use fedbucket.Standardize, or scale each column by public constants in data()"
+            "privacy, so the model may be much worse. Unless --init gives it trained statistics, let the study tune "
+            "itself, or remove the layer and scale each column by public constants"
         )
 
 

@@ -22,10 +22,11 @@ from fedbucket.learners.neural.data.structures import call_model, ungroup_rows
 from fedbucket.learners.neural.generators import keep_generators, keep_states, seed_generators
 from fedbucket.learners.neural.per_example.gradients import Gradient
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
-from fedbucket.learners.neural.per_example.layer_inputs import InputObserver, Recorded
+from fedbucket.learners.neural.per_example.layer_inputs import InputObserver
 from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
 from fedbucket.learners.neural.per_example.non_raising import ValueCheck
 from fedbucket.learners.neural.per_example.slots import pin_threads
+from fedbucket.learners.neural.scaling.observation import Recorded
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
 Row = tuple[Any, Any]
@@ -212,7 +213,10 @@ class GeneralPath:
         """Return each trained weight's dense gradient in its own dtype. Call this within `run` or `isolate`."""
         with torch.enable_grad():
             with ValueCheck():
-                loss = self.loss(call_model(self.model, inputs), targets)
+                output = call_model(self.model, inputs)
+                self._observer.record_targets(output, targets)
+                loss = self.loss(output, targets)
+                del output  # the backward pass may not need it
             if not loss.requires_grad:
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
             torch.autograd.backward(loss)  # autograd.grad() fails with reentrant checkpointing

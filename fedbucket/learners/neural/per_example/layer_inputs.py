@@ -15,40 +15,25 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.client.privacy.bounded_step import INPUTS
-from fedbucket.client.privacy.input_statistics import Values, count_bins, describe_offsets
+from fedbucket.client.privacy.input_statistics import Values, classify_sizes, count_bins, describe_offsets, join_columns
 from fedbucket.learners.neural.per_example.gradients import Gradient, Sums, linear_gradient
 from fedbucket.learners.neural.per_example.layer_hooks import Layer
-from fedbucket.learners.neural.standardize import Standardize
+from fedbucket.learners.neural.scaling.observation import ColumnRecorder, Recorded
+from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery
 from fedbucket.protocol.centres import Centres
 from fedbucket.protocol.clipping import InputQuery
-from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.scales import ScaleSearch
 
-Recorded = dict[str, Tensor]
-"""The inputs of one pass, by the name of their layer's weight. That of `Standardize` has the name `INPUTS`."""
+_MAX_BINS = 2**16  # of the histograms that are counted together, so that they fit into the CPU cache
 
 
 def make_observer(model: nn.Module, query: InputQuery | None) -> "InputObserver":
     """Return the observer for a round's query; raises UnsupportedModel if the model lacks the layer to be fitted."""
     if isinstance(query, Centres):
         return _CentreObserver(model, query)
-    if isinstance(query, ScaleSearch):
+    if isinstance(query, ScaleQuery):
         return _ScaleObserver(model, query)
     return InputObserver()
-
-
-@contextmanager
-def record_columns(layer: Standardize, recorded: Recorded) -> Iterator[None]:
-    """Record the layer's inputs in the shape (positions, features). Further calls of the layer add positions."""
-
-    def record(_: nn.Module, args: Any, kwargs: Any, output: Tensor) -> None:
-        inputs = _first_argument(args, kwargs)
-        rows = inputs.transpose(layer.dim, -1).reshape(-1, layer.features)
-        earlier = [recorded[INPUTS]] if INPUTS in recorded else []
-        recorded[INPUTS] = torch.cat([*earlier, rows])  # a copy, because the model may later change its input
-
-    with layer.register_forward_hook(record, with_kwargs=True):
-        yield
 
 
 def _first_argument(args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> Tensor:
@@ -73,6 +58,9 @@ class InputObserver:
     def watch(self, recorded: Recorded, *, has_taps: bool) -> Iterator[None]:
         """Record the inputs during a forward pass. Taps already record those of linear layers."""
         yield
+
+    def record_targets(self, output: Any, targets: Any) -> None:
+        """Record a regression's targets, after the forward pass within `watch`."""
 
     def centre_dense(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return the centred gradients of the weights that have a centre. The slots may be on a first axis."""
@@ -140,35 +128,46 @@ class _CentreObserver(InputObserver):
             if inputs is not None and inputs.numel() and inputs.shape[1:][-1:] == (width,):
                 by_position = inputs.detach().reshape(slots, -1, width)
                 mean_inputs[layer.name] = to_values(by_position.mean(dim=1, dtype=torch.float64))
-        return [_Offsets(describe_offsets(self._centres, mean_inputs, slots), device)]
+        return [_Vectors(describe_offsets(self._centres, mean_inputs, slots), device)]
 
 
 class _ScaleObserver(InputObserver):
-    def __init__(self, model: nn.Module, search: ScaleSearch) -> None:
-        layer = dict(model.named_modules()).get(search.layer)
-        if not isinstance(layer, Standardize):
-            raise UnsupportedModel(
-                f"layer {search.layer!a}: expected fedbucket.Standardize, which the study fits, got "
-                f"{type(layer).__name__}; nothing was charged"
-            )
-        self.size = search.size
-        self._layer = layer
-        self._search = search
+    def __init__(self, model: nn.Module, query: ScaleQuery) -> None:
+        self.size = query.size
+        self._query = query
+        self._recorder = ColumnRecorder(model, query.layers)
 
     @contextmanager
     def watch(self, recorded: Recorded, *, has_taps: bool) -> Iterator[None]:
-        with record_columns(self._layer, recorded):
+        with self._recorder.watch(recorded):
             yield
 
+    def record_targets(self, output: Any, targets: Any) -> None:
+        self._recorder.record_targets(output, targets)
+
     def describe(self, recorded: Recorded, slots: int, device: torch.device) -> list[Gradient]:
-        if INPUTS not in recorded:
+        if recorded.keys().isdisjoint(self._query.layers):
             return []
-        return [_Histograms(to_values(recorded[INPUTS]), device, self._search)]
+        parts = list_columns(self._recorder, recorded, slots)
+        if isinstance(self._query, FirstLook):
+            return [_Vectors(classify_sizes(self._query, parts), device)]
+        return [_Histograms(join_columns(parts), device, self._query)]
+
+
+def list_columns(recorder: ColumnRecorder, recorded: Recorded, slots: int) -> list[Values]:
+    """Return each layer's values, shape (slots, positions, features). A layer that got none has missing values."""
+    parts = []
+    for name, layer in recorder.layers.items():
+        if name in recorded:
+            parts.append(to_values(recorded[name]))
+        else:
+            parts.append(np.full((slots, 1, layer.features), np.nan))
+    return parts
 
 
 @dataclass(frozen=True)
-class _Offsets:
-    """Each slot's result of `describe_offsets`. It is added unclipped for every example whose gradient counts."""
+class _Vectors:
+    """Each slot's vector of statistics. It is added unclipped for every example whose gradient counts."""
 
     vectors: Values
     device: torch.device
@@ -182,13 +181,13 @@ class _Offsets:
         counted = self.vectors[to_values(factors) > 0]
         sums[INPUTS].add_(torch.from_numpy(counted).sum(dim=0).to(self.device))
 
-    def blank(self, examples: Tensor) -> "_Offsets":
+    def blank(self, examples: Tensor) -> "_Vectors":
         return self  # `add_to` skips these examples, because their factor is 0
 
 
 @dataclass(frozen=True)
 class _Histograms:
-    """The inputs of `Standardize`, shape (slots, positions, features). Their histograms are always finite."""
+    """The values at a search's layers, shape (slots, positions, features). Their histograms are always finite."""
 
     inputs: Values
     device: torch.device
@@ -198,8 +197,11 @@ class _Histograms:
         return torch.zeros(len(self.inputs), dtype=torch.float64, device=self.device)
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
-        for example in self.inputs[to_values(factors) > 0]:
-            sums[INPUTS].add_(torch.from_numpy(count_bins(self.search, example)).to(self.device))
+        counted = self.inputs[to_values(factors) > 0]
+        step = max(1, _MAX_BINS // max(self.search.size, self.inputs[0].size))
+        for first in range(0, len(counted), step):
+            vectors = count_bins(self.search, counted[first : first + step])
+            sums[INPUTS].add_(torch.from_numpy(vectors.sum(axis=0)).to(self.device))
 
     def blank(self, examples: Tensor) -> "_Histograms":
         return self

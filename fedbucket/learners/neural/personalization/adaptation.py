@@ -133,7 +133,8 @@ def personalize_module(
         task, module, dataset, persons=persons, batch_size=batch_size, device=device, is_overdue=is_overdue
     )
     state = module.state_dict()
-    exchanged = {name: state[name] for name in layout.layout_of(global_model).tensors}
+    # Loading has folded or dropped some of the scaling that the study added.
+    exchanged = {name: state[name] for name in layout.layout_of(global_model).tensors if name in state}
     rows = len(cast(Sized, dataset))
     return Personalized(arrays_of(exchanged), adaptation.describe(), rows, adaptation.ran_out_of_time)
 

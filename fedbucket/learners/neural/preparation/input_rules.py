@@ -101,10 +101,10 @@ def judge_inputs(
         clauses.append(f"at least a quarter of the values beyond ±{LIMIT} in {name_inputs(is_far, names)}")
     findings: dict[Topic, str] = {}
     if clauses:
-        findings["scale"] = f"the study's scale in Standardize left this site with {', and '.join(clauses)}"
+        findings["scale"] = f"the study's scaling left this site with {', and '.join(clauses)}"
     if is_missing.any():
         findings["missing"] = (
-            f"Standardize got only missing values (NaN) from this site in {name_inputs(is_missing, names)}"
+            f"the model got only missing values (NaN) from this site in {name_inputs(is_missing, names)}"
         )
     return findings
 

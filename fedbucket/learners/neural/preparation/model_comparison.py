@@ -18,7 +18,7 @@ from fedbucket.client.privacy.bounded_step import INPUTS
 from fedbucket.client.privacy.input_statistics import Values
 from fedbucket.learners.neural.data.collation import Batch
 from fedbucket.learners.neural.model_building import bind_base
-from fedbucket.learners.neural.per_example.layer_inputs import Recorded, record_columns, to_values
+from fedbucket.learners.neural.per_example.layer_inputs import to_values
 from fedbucket.learners.neural.per_example.model_state import ModelState
 from fedbucket.learners.neural.preparation.input_rules import judge_inputs
 from fedbucket.learners.neural.preparation.isolation import leave_no_trace
@@ -26,7 +26,8 @@ from fedbucket.learners.neural.preparation.label_rules import Verdict, judge_lab
 from fedbucket.learners.neural.preparation.predictions import PredictionReader, Predictions, join_predictions
 from fedbucket.learners.neural.preparation.sampling import is_narrow_table, map_sample, thin_positions
 from fedbucket.learners.neural.preparation.schedule import can_have_learned, count_confirming, find_next_round, is_early
-from fedbucket.learners.neural.standardize import find_standardize
+from fedbucket.learners.neural.scaling.observation import Recorded, record_columns
+from fedbucket.learners.neural.standardize import find_input_scales
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.protocol import keys
@@ -120,13 +121,13 @@ class ModelComparison:
     def _observe(
         self, task: Task, module: Module, dataset: Any, size: int, client: ClientSettings
     ) -> tuple[list[Values], Predictions | None]:
-        """Return each batch's inputs to any `Standardize` layer, and the predictions."""
-        layer = find_standardize(module)
+        """Return each batch's inputs to any scaling layer, and the predictions."""
+        layer = find_input_scales(module)
         predict = PredictionReader(task, module, client.device)
 
         def read(batch: Batch) -> tuple[list[Values], Predictions | None]:
             recorded: Recorded = {}
-            with nullcontext() if layer is None else record_columns(layer, recorded):
+            with nullcontext() if layer is None else record_columns(INPUTS, layer, recorded):
                 predictions = predict(batch)
             return [to_values(thin_positions(recorded[INPUTS], batch.rows))] if recorded else [], predictions
 
@@ -181,7 +182,7 @@ def _conclude(
 
 
 def _judge_layer(module: Module, inputs: Sequence[Values], settings: FederationSettings) -> dict[Topic, str]:
-    layer = find_standardize(module)
+    layer = find_input_scales(module)
     if layer is None or not inputs:
         return {}
     centre, scale, status = map(to_values, (layer.centre, layer.scale, layer.get_buffer(STATUS)))

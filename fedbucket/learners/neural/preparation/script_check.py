@@ -12,7 +12,7 @@ from fedbucket.client.device import check_device
 from fedbucket.client.privacy.input_statistics import Values
 from fedbucket.learners.neural.checks.data_checks import describe_common_mismatch, describe_mismatch
 from fedbucket.learners.neural.checks.examples import describe_unusable_values, describe_wrong_count
-from fedbucket.learners.neural.checks.input_checks import standardizes
+from fedbucket.learners.neural.checks.input_checks import fills_gaps, note_large_inputs
 from fedbucket.learners.neural.checks.model_checks import check_declared_rows
 from fedbucket.learners.neural.checks.preflight import check_rows, check_task
 from fedbucket.learners.neural.data.agreed_names import list_column_names
@@ -100,9 +100,10 @@ def _try_examples(
         notes.append(describe(task, task.model(seed=0), dataset, client.device))
     with _noting_errors(task, notes):
         tensors = tensors_of_task(task, dataset)
-        notes.append(describe_unusable_values(task, tensors) if tensors else None)
+        notes.append(describe_unusable_values(task, tensors, settings) if tensors else None)
     with _noting_errors(task, notes):
         notes += check_rows(task, dataset, settings, client)
+        notes += note_large_inputs(task, dataset, settings, client.device)
     with _noting_errors(task, notes):
         if not settings.protects_examples:  # `check_rows` has then not tried the loss
             _try_loss(task, dataset, client.device)
@@ -131,12 +132,12 @@ def _summarise_examples(
     input_tables, target_tables, _ = zip(*batches, strict=True)
     inputs = name_columns(join_tables(input_tables), "input", list_column_names(data) or {0: settings.train.columns})
     targets = name_columns(join_tables(target_tables), "target", {})
-    notes += _note_gaps(inputs, targets, fills_gaps=standardizes(task))
+    notes += _note_gaps(inputs, targets, are_filled=fills_gaps(task, settings))
     subject = "A random sample of this site's examples" if tried < len(dataset) else "This site's examples"
     return [f"{subject}, rounded (shares to the nearest 10 %):", *summarise(inputs, targets, settings.train.classes)]
 
 
-def _note_gaps(inputs: Mapping[str, Values], targets: Mapping[str, Values], *, fills_gaps: bool) -> Iterator[str]:
+def _note_gaps(inputs: Mapping[str, Values], targets: Mapping[str, Values], *, are_filled: bool) -> Iterator[str]:
     empty = [name for name, values in {**inputs, **targets}.items() if np.isnan(values).all()]
     if empty:
         yield f"all values are missing (NaN) in {join_first_few(empty)}: check how this site reads them"
@@ -144,6 +145,5 @@ def _note_gaps(inputs: Mapping[str, Values], targets: Mapping[str, Values], *, f
     if unlabelled:
         yield f"some values are missing (NaN) in {join_first_few(unlabelled)}: drop them, unless the loss skips them"
     incomplete = [name for name, values in inputs.items() if np.isnan(values).any() and name not in empty]
-    if incomplete and not fills_gaps:
-        remedy = "fill them with a public constant, or start the model with fedbucket.Standardize"
-        yield f"some values are missing (NaN) in {join_first_few(incomplete)}: {remedy}"
+    if incomplete and not are_filled:
+        yield f"some values are missing (NaN) in {join_first_few(incomplete)}: fill them with a public constant"

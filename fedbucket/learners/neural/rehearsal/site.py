@@ -92,6 +92,11 @@ class RehearsalSite(NeuralSite):
         self._notices += [Notice("data-doubt", capitalize_first(note)) for note in result.notes]
         return result
 
+    def check_units(self, initial: bytes | None = None) -> list[str]:
+        notes = super().check_units(initial)
+        self._notices += [Notice("data-doubt", capitalize_first(note)) for note in notes]
+        return notes
+
     def list_run_notices(self, model: Module, test: str | None) -> list[Notice]:
         notices = list(self._notices)
         if test is not None:
@@ -120,7 +125,7 @@ class RehearsalSite(NeuralSite):
         return personalized, module
 
     def check_test_set(self, test: str) -> None:
-        totals = self._total_test_set(self._kind.open_module(), test)
+        totals = self._total_test_set(self._open_initial_module(), test)
         if "loss" not in compute_measures(totals):
             raise TaskError("the initial model's loss is not finite: look for NaN in these examples")
 
@@ -144,7 +149,7 @@ class RehearsalSite(NeuralSite):
         if rows is None:
             return None
         with self._naming_omissions():
-            return score_best_constant(self._batch_task, self._kind.open_module(), rows, self._device)
+            return score_best_constant(self._batch_task, self._open_initial_module(), rows, self._device)
 
     def _report_omission(self, notice: Notice) -> None:
         self._notices.append(notice)

@@ -49,7 +49,7 @@ _NO_INITIAL_WEIGHTS = (
     "pass --task for its initial weights, --init for given weights, or both to check the weights against the task. "
     "For a consortium's study, add --purpose"
 )
-_SHOWN_BEFORE_PUBLISHING = ("unlike-dictionary", "made-up-rows", "full-quorum")
+_SHOWN_BEFORE_PUBLISHING = ("unlike-dictionary", "made-up-rows", "full-quorum", "unscaled-inputs")
 
 _MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.study_options, flags={})
 _PUBLISHING = [

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 import fedbucket
-from fedbucket.learners.neural.checks.input_checks import loads_without_own_code, note_large_inputs
+from fedbucket.learners.neural.checks.input_checks import has_large_rows, loads_without_own_code
 from fedbucket.learners.neural.data.script_data import to_dataset
 from fedbucket.learners.neural.data.structures import list_tensors
 from fedbucket.learners.neural.task import task_of
@@ -76,14 +76,12 @@ def test_nested_frames_need_one_order_of_columns():
         fedbucket.simulate(Mixed, sites)
 
 
-def test_the_advice_on_large_inputs_spares_the_codes():
+def test_codes_are_no_large_inputs():
     task = task_of({"model": lambda: Mixed(scales=False), "data": print}, "")
     dataset = to_dataset(((NUMBERS, CODES), EVENTS), "data")
     assert loads_without_own_code(task, dataset)
-    (note,) = note_large_inputs(task, dataset)
-    assert "only the numeric columns" in note
-    assert "Sequential" not in note
-    assert not note_large_inputs(task, to_dataset(((NUMBERS / 50, CODES), EVENTS), "data"))
+    assert has_large_rows(task, dataset)
+    assert not has_large_rows(task, to_dataset(((NUMBERS / 50, CODES), EVENTS), "data"))
 
 
 @pytest.mark.parametrize("form", [pd.Series, pd.DataFrame])

@@ -1,0 +1,155 @@
+"""Add scaling layers to a module, and make a module follow those that a weight file records.
+
+Each is a child of one of the model's own layers, its *host*, and acts through a hook. So the model keeps its class, its
+code and the names of its weights. `protocol.added_scaling` has the three kinds.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from fedbucket.learners.neural.standardize import ColumnScales
+from fedbucket.protocol.added_scaling import (
+    BATCH_SCALING,
+    INPUT_SCALING,
+    TARGET_SCALING,
+    list_added_layers,
+    split_layer,
+)
+from fedbucket.protocol.centres import name_tensor
+from fedbucket.protocol.scales import MAX_COLUMNS, StandardizeTensors
+
+_CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+_BATCH_NORM_TENSORS = ("weight", "bias", "running_mean", "running_var", "num_batches_tracked")
+
+
+class AddedScaling(ColumnScales):
+    """A layer that a study has added.
+
+    Attributes:
+        hook: the handle of the host's hook that calls it.
+    """
+
+    hook: Any
+
+
+class InputScaling(AddedScaling):
+    """Centres and scales its host's input, limits the result to ±6, and reads NaN as the centre."""
+
+
+class TargetScaling(AddedScaling):
+    """Turns its host's output z into centre + scale·z, in the unit of the targets.
+
+    Attributes:
+        degree: the loss's degree (`scaling.distance`), while a regression is trained. Each output's gradient is then
+            divided by scale^degree, so that all targets train as if they were standardised.
+    """
+
+    degree: int | None = None
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        fixed = inputs.detach()
+        gradient_factor = self.scale ** (1 - (self.degree or 0))
+        return self.centre + self.scale * fixed + gradient_factor * (inputs - fixed)
+
+
+def count_scaled_columns(host: Any, kind: str) -> int:
+    """Return the number of columns that a layer of this kind would have on `host`; 0 if it cannot be added there."""
+    columns = 0
+    if kind == TARGET_SCALING and type(host) is nn.Linear and host.bias is not None:
+        columns = host.out_features
+    elif kind == BATCH_SCALING and type(host) is nn.BatchNorm1d:
+        columns = host.num_features
+    elif kind == INPUT_SCALING and type(host) is nn.Linear:
+        columns = host.in_features
+    elif kind == INPUT_SCALING and type(host) in _CONVOLUTIONS:
+        columns = host.in_channels
+    elif kind == INPUT_SCALING and type(host) in (nn.LSTM, nn.GRU, nn.RNN):
+        columns = host.input_size
+    elif kind == INPUT_SCALING and type(host) is nn.LayerNorm and len(host.normalized_shape) == 1:
+        (columns,) = host.normalized_shape
+    return columns if columns <= MAX_COLUMNS else 0
+
+
+def add_layer(host: Any, kind: str) -> None:
+    """Add an unfitted layer to a host for which `count_scaled_columns` is positive."""
+    columns = count_scaled_columns(host, kind)
+    own_tensor = next(iter(host.state_dict().values()), torch.zeros(()))
+    layer: AddedScaling
+    if kind == TARGET_SCALING:
+        layer = TargetScaling(columns, dim=-1)
+        layer.hook = host.register_forward_hook(_scale_output)
+    else:
+        layer = InputScaling(columns, _find_column_axis(host))
+        layer.hook = host.register_forward_pre_hook(_scale_input)
+    if kind == BATCH_SCALING:
+        for name in _BATCH_NORM_TENSORS:
+            setattr(host, name, None)
+        host.__class__ = nn.Identity
+    host.add_module(kind, layer.to(own_tensor.device, torch.promote_types(own_tensor.dtype, torch.float32)))
+
+
+def find_added_layers(model: nn.Module) -> dict[str, AddedScaling]:
+    """Return a model's added layers by name."""
+    return {name: layer for name, layer in model.named_modules() if isinstance(layer, AddedScaling)}
+
+
+def remove_layer(model: nn.Module, name: str) -> None:
+    """Remove an added layer that has not replaced its host."""
+    host, kind = split_layer(name)
+    find_added_layers(model)[name].hook.remove()
+    delattr(model.get_submodule(host), kind)
+
+
+def apply_recorded_scaling(model: nn.Module, names: Collection[str]) -> None:
+    """Give a model the added layers of a weight file with these tensor names, where it can take them, and no others."""
+    recorded = list_added_layers(names)
+    present = find_added_layers(model)
+    for name in present.keys() - recorded:
+        if split_layer(name)[1] != BATCH_SCALING:
+            remove_layer(model, name)
+    hosts = dict(model.named_modules())
+    for name in recorded:
+        host, kind = split_layer(name)
+        if name not in present and count_scaled_columns(hosts.get(host), kind):
+            add_layer(hosts[host], kind)
+
+
+def fold_target_scaling(arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+    """Return the weights with which a model predicts the same without its layer for targets."""
+    folded = dict(arrays)
+    for layer in list_added_layers(arrays, TARGET_SCALING):
+        host, _ = split_layer(layer)
+        weight, bias = name_tensor(host, "weight"), name_tensor(host, "bias")
+        centre, scale, _ = (arrays[name] for name in StandardizeTensors.of(layer))
+        if weight in arrays and bias in arrays and centre.shape == scale.shape == arrays[bias].shape:
+            folded[weight] = (scale * arrays[weight].T).T
+            folded[bias] = scale * arrays[bias] + centre
+            for name in StandardizeTensors.of(layer):
+                del folded[name]
+    return folded
+
+
+def _find_column_axis(host: Any) -> int:
+    if isinstance(host, _CONVOLUTIONS):
+        return -1 - len(host.kernel_size)  # counted from the end, because the batch axis is optional
+    return 1 if isinstance(host, nn.BatchNorm1d) else -1
+
+
+def _scale_input(host: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Scale a dense input. One of a wrong shape or type stays as it is, so that the host's own error names it."""
+    layer = next(child for child in host.children() if isinstance(child, InputScaling))
+    inputs = args[0] if args else None
+    if not isinstance(inputs, Tensor) or inputs.layout != torch.strided or not inputs.is_floating_point():
+        return args
+    if not layer.has_columns(inputs):
+        return args
+    return layer(inputs).to(inputs.dtype), *args[1:]
+
+
+def _scale_output(host: nn.Module, _: Any, output: Tensor) -> Tensor:
+    scaled: Tensor = host.get_submodule(TARGET_SCALING)(output)
+    return scaled.to(output.dtype)

@@ -1,0 +1,44 @@
+"""Choose where an initial model gets scaling layers. The choice depends on the model and the loss, and on no data."""
+
+from torch import nn
+
+from fedbucket.learners.neural.scaling.data_flow import find_ends
+from fedbucket.learners.neural.scaling.distance import measure_degree
+from fedbucket.learners.neural.scaling.layers import add_layer, count_scaled_columns, find_added_layers
+from fedbucket.learners.neural.scaling.untrained import is_untrained
+from fedbucket.learners.neural.standardize import find_standardize
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.tasks.training_plan import can_add_scaling
+from fedbucket.protocol.added_scaling import BATCH_SCALING, INPUT_SCALING, TARGET_SCALING
+from fedbucket.protocol.scales import MAX_COLUMNS
+from fedbucket.protocol.settings import FederationSettings
+
+
+def add_scaling(task: Task, model: nn.Module, settings: FederationSettings, *, knows_loss: bool = True) -> None:
+    """Add unfitted scaling layers to an untrained model, if the study can fit them. A trained one keeps its units.
+
+    Args:
+        knows_loss: False if the sites may use any loss. They then show in the first look whether it is a regression's.
+    """
+    if not can_add_scaling(settings) or task.trains_itself or find_added_layers(model) or not is_untrained(model):
+        return
+    ends = find_ends(model)
+    if find_standardize(model) is None:
+        _add_input_scaling([model.get_submodule(name) for name in ends.first], settings)
+    if ends.last is None:
+        return
+    last = model.get_submodule(ends.last)
+    outputs = count_scaled_columns(last, TARGET_SCALING)
+    if outputs and (not knows_loss or measure_degree(task, outputs) is not None):
+        add_layer(last, TARGET_SCALING)
+
+
+def _add_input_scaling(hosts: list[nn.Module], settings: FederationSettings) -> None:
+    replaces_batch_norm = settings.uses_dp and settings.train.batch_norm == "auto"
+    kinds = (INPUT_SCALING, BATCH_SCALING) if replaces_batch_norm else (INPUT_SCALING,)
+    columns = {(host, kind): count_scaled_columns(host, kind) for host in hosts for kind in kinds}
+    if sum(columns.values()) > MAX_COLUMNS:
+        return
+    for (host, kind), count in columns.items():
+        if count:
+            add_layer(host, kind)
