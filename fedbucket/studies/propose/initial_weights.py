@@ -30,7 +30,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.retired import require_current_methods
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.earlier_scaling import Weights, strip_scaling
+from fedbucket.studies.propose.earlier_models import Weights, strip_scaling
 from fedbucket.studies.propose.preparation import PreparedStudy
 from fedbucket.wording import series
 

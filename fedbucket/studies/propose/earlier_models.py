@@ -1,4 +1,4 @@
-"""Keep a stored model that lacks the scaling which a task's initial model gets today."""
+"""Keep a stored model that lacks today's scaling, or that has another plan of training than it would get today."""
 
 from typing import Any
 
@@ -30,8 +30,8 @@ def strip_scaling(first: bytes, second: bytes) -> tuple[Weights, Weights]:
 
 
 def keep_stored_model(store: Store, settings: FederationSettings, model: bytes) -> bytes:
-    """Return the study's stored model 0 if it is `model` without added scaling, and otherwise `model`."""
-    if not list_added_layers(layout.layout_of(model).tensors):
+    """Return the study's stored model 0 if its weights are those of `model`, perhaps without the added scaling."""
+    if settings.uses_sums:
         return model
     key = keys.InitialModel(settings.name) if settings.in_consortium else keys.Model(settings.name, 0)
     try:
@@ -40,8 +40,9 @@ def keep_stored_model(store: Store, settings: FederationSettings, model: bytes) 
         return model
     stored_layout = layout.layout_of(stored)
     if list_added_layers(stored_layout.tensors):
-        return model
-    weights, stored_weights = strip_scaling(model, stored)
+        weights, stored_weights = layout.load(model), layout.load(stored)
+    else:
+        weights, stored_weights = strip_scaling(model, stored)
     has_same_base = stored_layout.metadata.get(BASE) == layout.layout_of(model).metadata.get(BASE)
     if not has_same_base or weights.keys() != stored_weights.keys():
         return model
