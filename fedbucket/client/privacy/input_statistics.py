@@ -41,16 +41,31 @@ def _describe_layer(layer: CentredLayer, mean_inputs: Values) -> Values:
 
 
 @np.errstate(all="ignore")
-def count_bins(search: ScaleSearch, inputs: Values) -> Values:
+def count_bins(search: ScaleSearch, *parts: Values) -> Values:
     """Return each example's histograms, averaged over its positions and divided by √columns: shape (…, search.size).
 
     Args:
-        inputs: the values at the search's layers, shape (…, positions, features). Infinity counts as missing.
+        parts: the values at each of the search's layers, shape (…, positions, features). Infinity counts as missing.
     """
-    *examples, positions, _ = inputs.shape
-    columns = search.measured
-    values = inputs[..., [column.index for column in columns]]
-    offsets = np.nan_to_num(values - [column.centre for column in columns]).clip(KNOTS[0], KNOTS[-1])
+    indices = np.array([column.index for column in search.measured])
+    centres = np.array([column.centre for column in search.measured])
+    examples = parts[0].shape[:-2]
+    histograms = np.zeros((*examples, len(indices), BINS))
+    for part in parts:
+        is_own = (indices >= 0) & (indices < part.shape[-1])
+        histograms[..., is_own, :] = _count_columns(part[..., indices[is_own]], centres[is_own])
+        indices = indices - part.shape[-1]
+    vectors = histograms.reshape(*examples, search.size)
+    vectors /= math.sqrt(len(indices))
+    # Rounding errors grow with the number of positions, which is private, so no fixed margin could cover them.
+    vectors /= np.sqrt(np.square(vectors).sum(axis=-1, keepdims=True)).clip(min=1.0)
+    return vectors
+
+
+def _count_columns(values: Values, centres: Values) -> Values:
+    """Return the shares in each bin, shape (…, columns, BINS), of values of shape (…, positions, columns)."""
+    *examples, positions, columns = values.shape
+    offsets = np.nan_to_num(values - centres).clip(KNOTS[0], KNOTS[-1])
     upper = np.searchsorted(KNOTS, offsets).clip(min=1)
     lower = upper - 1
     upper_share = (offsets - KNOTS[lower]) / (KNOTS[upper] - KNOTS[lower])
@@ -60,21 +75,10 @@ def count_bins(search: ScaleSearch, inputs: Values) -> Values:
         upper[is_member] = own_bin
         upper_share[is_member] = 1.0
 
-    first_bins = BINS * np.arange(math.prod(examples) * len(columns)).reshape(*examples, 1, len(columns))
-    bins = first_bins + np.stack([upper, lower])
-    shares = np.stack([upper_share, 1 - upper_share])
-    counts = np.bincount(bins.ravel(), shares.ravel(), minlength=math.prod(examples) * search.size)
-    vectors: Values = counts.reshape(*examples, search.size) / (max(1, positions) * math.sqrt(len(columns)))
-    # Rounding errors grow with the number of positions, which is private, so no fixed margin could cover them.
-    vectors /= np.sqrt(np.square(vectors).sum(axis=-1, keepdims=True)).clip(min=1.0)
-    return vectors
-
-
-def join_columns(parts: Sequence[Values]) -> Values:
-    """Join the values at several layers, each of shape (…, positions, features). Fewer positions repeat."""
-    positions = np.arange(max(part.shape[-2] for part in parts))
-    filled = [part if part.shape[-2] else np.full((*part.shape[:-2], 1, part.shape[-1]), np.nan) for part in parts]
-    return np.concatenate([part.take(positions, axis=-2, mode="wrap") for part in filled], axis=-1)
+    histograms = math.prod(examples) * columns
+    bins = BINS * np.arange(histograms).reshape(*examples, 1, columns) + np.stack([upper, lower])
+    shares = np.stack([upper_share, 1 - upper_share]) / max(1, positions)
+    return np.bincount(bins.ravel(), shares.ravel(), minlength=histograms * BINS).reshape(*examples, columns, BINS)
 
 
 def classify_sizes(look: FirstLook, parts: Sequence[Values]) -> Values:

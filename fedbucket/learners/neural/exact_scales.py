@@ -8,7 +8,7 @@ import torch
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.client.privacy.input_statistics import Values, classify_sizes, count_bins, join_columns
+from fedbucket.client.privacy.input_statistics import Values, classify_sizes, count_bins
 from fedbucket.learners.neural.data.collation import load_batches
 from fedbucket.learners.neural.data.structures import call_model, to_device
 from fedbucket.learners.neural.per_example.layer_inputs import list_columns
@@ -75,7 +75,7 @@ def average_statistics(task: Task, module: Module, dataset: Dataset[Any], query:
         if isinstance(query, FirstLook):
             total += classify_sizes(query, [_split_by_example(part, rows) for part in parts]).sum(axis=0)
         else:
-            total += rows * count_bins(query, join_columns(parts))
+            total += rows * count_bins(query, *parts)
         examples += rows
     return total / max(1, examples)
 

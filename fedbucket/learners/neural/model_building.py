@@ -127,7 +127,7 @@ def bind_base(task: Task, seed: int, model: bytes | None = None) -> LoadBase:
         with keep_generators():  # `task.model` seeds the random generators, so restore their states afterwards
             module = task.model(seed)
         if model is not None:
-            load_into(module, model)
+            load_into(module, model, is_for_round=True)
         return list_frozen(module)
 
     return load_base

@@ -40,9 +40,11 @@ from fedbucket.learners.neural.personalization.adaptation import OUT_OF_TIME, ad
 from fedbucket.learners.neural.preparation.model_comparison import ModelComparison
 from fedbucket.learners.neural.private_score.own_scores import join_scores
 from fedbucket.learners.neural.private_score.site_scorer import SCORED_SPLIT
+from fedbucket.learners.neural.scaling.layers import find_added_layers
 from fedbucket.learners.neural.script_modes import suspend_script_modes
 from fedbucket.learners.neural.standardize import ColumnScales
 from fedbucket.learners.neural.task import Task, task_of
+from fedbucket.learners.neural.torch_internals import forget_compiled_code
 from fedbucket.learners.neural.weights import add_tied_names, find_ties, load_into
 from fedbucket.learners.results.scores import drop_label_metrics
 from fedbucket.learners.tasks.input_scale import LARGE_INPUTS
@@ -141,7 +143,10 @@ def load_global_model(model: Any, content: bytes) -> Module:
         )
     else:
         module = model
+    earlier_scaling = find_added_layers(module).keys()
     load_into(module, add_tied_names(module, content))
+    if module is model and find_added_layers(module).keys() != earlier_scaling:
+        forget_compiled_code()
     return module
 
 

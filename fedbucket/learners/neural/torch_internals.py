@@ -85,6 +85,12 @@ def run_eagerly() -> AbstractContextManager[Any]:
     return torch.compiler.set_stance("force_eager") if may_be_compiled else nullcontext()
 
 
+def forget_compiled_code() -> None:
+    """Make a compiled model notice that a hook was added or removed."""
+    if "torch._dynamo" in sys.modules:  # `reset` would import it, which takes seconds
+        torch.compiler.reset()
+
+
 @contextmanager
 def pretend_to_compile() -> Iterator[None]:
     """Make `torch.compiler.is_compiling()` true, so that models avoid branching on values where they can.

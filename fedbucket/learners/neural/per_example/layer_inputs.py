@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.client.privacy.bounded_step import INPUTS
-from fedbucket.client.privacy.input_statistics import Values, classify_sizes, count_bins, describe_offsets, join_columns
+from fedbucket.client.privacy.input_statistics import Values, classify_sizes, count_bins, describe_offsets
 from fedbucket.learners.neural.per_example.gradients import Gradient, Sums, linear_gradient
 from fedbucket.learners.neural.per_example.layer_hooks import Layer
 from fedbucket.learners.neural.scaling.observation import ColumnRecorder, Recorded
@@ -151,7 +151,7 @@ class _ScaleObserver(InputObserver):
         parts = list_columns(self._recorder, recorded, slots)
         if isinstance(self._query, FirstLook):
             return [_Vectors(classify_sizes(self._query, parts), device)]
-        return [_Histograms(join_columns(parts), device, self._query)]
+        return [_Histograms(parts, device, self._query)]
 
 
 def list_columns(recorder: ColumnRecorder, recorded: Recorded, slots: int) -> list[Values]:
@@ -187,20 +187,20 @@ class _Vectors:
 
 @dataclass(frozen=True)
 class _Histograms:
-    """The values at a search's layers, shape (slots, positions, features). Their histograms are always finite."""
+    """The result of `list_columns`. Its histograms are always finite."""
 
-    inputs: Values
+    parts: list[Values]
     device: torch.device
     search: ScaleSearch
 
     def squared_norms(self) -> Tensor:
-        return torch.zeros(len(self.inputs), dtype=torch.float64, device=self.device)
+        return torch.zeros(len(self.parts[0]), dtype=torch.float64, device=self.device)
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
-        counted = self.inputs[to_values(factors) > 0]
-        step = max(1, _MAX_BINS // max(self.search.size, self.inputs[0].size))
+        counted = np.flatnonzero(to_values(factors) > 0)
+        step = max(1, _MAX_BINS // max(self.search.size, *(part[0].size for part in self.parts)))
         for first in range(0, len(counted), step):
-            vectors = count_bins(self.search, counted[first : first + step])
+            vectors = count_bins(self.search, *(part[counted[first : first + step]] for part in self.parts))
             sums[INPUTS].add_(torch.from_numpy(vectors.sum(axis=0)).to(self.device))
 
     def blank(self, examples: Tensor) -> "_Histograms":

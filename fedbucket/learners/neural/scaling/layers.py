@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.nn.utils.rnn import PackedSequence
 
 from fedbucket.learners.neural.standardize import ColumnScales
 from fedbucket.protocol.added_scaling import (
@@ -97,6 +98,24 @@ def find_added_layers(model: nn.Module) -> dict[str, AddedScaling]:
     return {name: layer for name, layer in model.named_modules() if isinstance(layer, AddedScaling)}
 
 
+def list_repeated_tensors(model: nn.Module) -> set[str]:
+    """Return the further names of the tensors of an added layer whose host has several names. A file omits them."""
+    first_names = find_added_layers(model)
+    layers = (name for name, layer in model.named_modules(remove_duplicate=False) if isinstance(layer, AddedScaling))
+    return {tensor for name in layers if name not in first_names for tensor in StandardizeTensors.of(name)}
+
+
+def list_names(model: nn.Module, layer: nn.Module) -> list[str]:
+    """Return all names under which a model has a layer."""
+    return [name for name, module in model.named_modules(remove_duplicate=False) if module is layer]
+
+
+def shares_weights(model: nn.Module, layer: nn.Module) -> bool:
+    """Return whether another layer of the model has one of this layer's weights, which must then not be rescaled."""
+    own = set(layer.parameters(recurse=False))
+    return any(other is not layer and not own.isdisjoint(other.parameters(recurse=False)) for other in model.modules())
+
+
 def remove_layer(model: nn.Module, name: str) -> None:
     """Remove an added layer that has not replaced its host."""
     host, kind = split_layer(name)
@@ -118,18 +137,22 @@ def apply_recorded_scaling(model: nn.Module, names: Collection[str]) -> None:
             add_layer(hosts[host], kind)
 
 
-def fold_target_scaling(arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+def fold_target_scaling(model: nn.Module, arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
     """Return the weights with which a model predicts the same without its layer for targets."""
     folded = dict(arrays)
+    hosts = dict(model.named_modules())
     for layer in list_added_layers(arrays, TARGET_SCALING):
-        host, _ = split_layer(layer)
-        weight, bias = name_tensor(host, "weight"), name_tensor(host, "bias")
-        centre, scale, _ = (arrays[name] for name in StandardizeTensors.of(layer))
-        if weight in arrays and bias in arrays and centre.shape == scale.shape == arrays[bias].shape:
-            folded[weight] = (scale * arrays[weight].T).T
-            folded[bias] = scale * arrays[bias] + centre
-            for name in StandardizeTensors.of(layer):
-                del folded[name]
+        name, _ = split_layer(layer)
+        weight, bias = (arrays.get(name_tensor(name, tensor)) for tensor in ("weight", "bias"))
+        centre, scale, _ = (arrays[tensor] for tensor in StandardizeTensors.of(layer))
+        if name not in hosts or weight is None or bias is None or shares_weights(model, hosts[name]):
+            continue
+        if weight.shape[:1] == centre.shape == scale.shape == bias.shape:
+            for alias in list_names(model, hosts[name]):
+                folded[name_tensor(alias, "weight")] = (scale * weight.T).T
+                folded[name_tensor(alias, "bias")] = scale * bias + centre
+            for tensor in StandardizeTensors.of(layer):
+                del folded[tensor]
     return folded
 
 
@@ -140,14 +163,17 @@ def _find_column_axis(host: Any) -> int:
 
 
 def _scale_input(host: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Scale a dense input. One of a wrong shape or type stays as it is, so that the host's own error names it."""
     layer = next(child for child in host.children() if isinstance(child, InputScaling))
-    inputs = args[0] if args else None
+    return *(_scale_if_suitable(layer, inputs) for inputs in args[:1]), *args[1:]
+
+
+def _scale_if_suitable(layer: InputScaling, inputs: Any) -> Any:
+    """Scale a dense input. One of a wrong shape or type stays as it is, so that the host's own error names it."""
+    if isinstance(inputs, PackedSequence):
+        return PackedSequence(_scale_if_suitable(layer, inputs.data), *inputs[1:])
     if not isinstance(inputs, Tensor) or inputs.layout != torch.strided or not inputs.is_floating_point():
-        return args
-    if not layer.has_columns(inputs):
-        return args
-    return layer(inputs).to(inputs.dtype), *args[1:]
+        return inputs
+    return layer(inputs).to(inputs.dtype) if layer.has_columns(inputs) else inputs
 
 
 def _scale_output(host: nn.Module, _: Any, output: Tensor) -> Tensor:

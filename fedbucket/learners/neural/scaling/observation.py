@@ -18,6 +18,10 @@ from fedbucket.protocol.errors import UnsupportedModel
 Recorded = dict[str, Tensor]
 """The values of one pass by name. Those of a scaling layer have its name, and the shape (positions, features)."""
 
+# A learned value times the first is below the second. A factor of 0 would break a model that divides by its norm.
+_HIDING_FACTOR = 2.0**-56
+_NEGLIGIBLE = 2.0**-44
+
 
 @contextmanager
 def record_columns(name: str, layer: ColumnScales, recorded: Recorded) -> Iterator[None]:
@@ -26,6 +30,8 @@ def record_columns(name: str, layer: ColumnScales, recorded: Recorded) -> Iterat
     def record(_: nn.Module, args: Any, kwargs: Any, output: Tensor) -> None:
         inputs = args[0] if args else next(iter(kwargs.values()))
         rows = inputs.transpose(layer.dim, -1).reshape(-1, layer.features)
+        if isinstance(layer, InputScaling):
+            rows = rows.masked_fill(rows.abs() < _NEGLIGIBLE, 0)
         earlier = [recorded[name]] if name in recorded else []
         recorded[name] = torch.cat([*earlier, rows])  # a copy, because the model may later change its input
 
@@ -52,6 +58,7 @@ class ColumnRecorder:
                 )
             self.layers[name] = layer
         self._modules = modules
+        self._added = [name for name, layer in self.layers.items() if isinstance(layer, InputScaling)]
         self._recorded: Recorded = {}
         self._outputs: Recorded = {}  # those of the layers for targets, in the current pass
 
@@ -67,8 +74,9 @@ class ColumnRecorder:
                 elif layer.degree is not None:  # the loss is a regression's
                     host = self._modules[split_layer(name)[0]]
                     hooks.enter_context(host.register_forward_hook(partial(self._keep_output, name)))
-            for module in filter(is_weighted, self._modules.values()):
-                hooks.enter_context(module.register_forward_hook(self._hide_learned))
+            for module in self._modules.values():
+                if self._added and is_weighted(module) and not isinstance(module, torch.jit.ScriptModule):
+                    hooks.enter_context(module.register_forward_hook(self._hide_learned))
             yield
 
     def record_targets(self, output: Any, targets: Any) -> None:
@@ -83,14 +91,13 @@ class ColumnRecorder:
         self._outputs[name] = output.detach().clone()
 
     def _hide_learned(self, _: nn.Module, __: Any, output: Any) -> Any:
-        """Give 0 for a learned value, such as an embedding, that may yet reach an added layer beside raw inputs.
+        """Make a learned value negligible, such as an embedding, if it may yet reach an added layer.
 
         Its size changes during training, so it must keep the scale 1, as a column of zeros does.
         """
-        added = (name for name, layer in self.layers.items() if isinstance(layer, InputScaling))
-        if all(name in self._recorded for name in added):
+        if all(name in self._recorded for name in self._added):
             return output
-        return map_tensors(lambda tensor: tensor * 0, output)
+        return map_tensors(lambda tensor: tensor * _HIDING_FACTOR if tensor.is_floating_point() else tensor, output)
 
     def _forget(self) -> None:
         self._recorded = {}

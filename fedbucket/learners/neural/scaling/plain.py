@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedbucket.learners.neural.scaling.layers import InputScaling, find_added_layers
+from fedbucket.learners.neural.scaling.layers import InputScaling, find_added_layers, list_names, shares_weights
 from fedbucket.learners.tasks.normalisation import GROUPS
 from fedbucket.protocol.added_scaling import BATCH_SCALING, split_layer
 from fedbucket.protocol.centres import name_tensor
@@ -39,14 +39,15 @@ def plain_weights(model: nn.Module) -> dict[str, Tensor]:
         host_name, kind = split_layer(name)
         host = model.get_submodule(host_name)
         folded = None
-        if isinstance(layer, InputScaling):
+        if isinstance(layer, InputScaling) and not shares_weights(model, host):
             folded = _restore_batch_norm(host, layer) if kind == BATCH_SCALING else _fold_inputs(host, layer)
         if folded is None:
             problem = f"the scaling does not fold into layer {host_name!r} ({type(host).__name__})"
             raise TaskError(f"plain_weights(): {problem}. {_USE_LOADED}")
-        for tensor in StandardizeTensors.of(name):
-            del weights[tensor]
-        weights |= {name_tensor(host_name, own_name): tensor for own_name, tensor in folded.items()}
+        for alias in list_names(model, host):
+            for tensor in StandardizeTensors.of(name_tensor(alias, kind)):
+                del weights[tensor]
+            weights |= {name_tensor(alias, own_name): tensor for own_name, tensor in folded.items()}
     return weights
 
 

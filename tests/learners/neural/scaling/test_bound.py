@@ -8,9 +8,11 @@ import pytest
 import torch
 from torch.nn import functional
 
+from fedbucket.client.privacy.input_statistics import count_bins
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.learners.neural.model_building import GlobalModels, build_global_model
 from fedbucket.learners.neural.per_example.lazy_rows import split_stacked
+from fedbucket.learners.neural.per_example.row_loading import lazy_rows
 from fedbucket.learners.neural.privacy.private_steps import one_step
 from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol.added_scaling import FirstLook, Size
@@ -85,6 +87,55 @@ def test_learned_columns_count_as_zeros(path):
     histograms = 3 * upload(search(HEAD, TOWER, columns=9), [[math.nan, 0, 50, 1]], **path).reshape(9, BINS)
     assert histograms[:, ZERO_BIN].round(6).tolist() == [1, 1, 1, 1, 1, 1, 0, 0, 1]
     assert histograms[7, MISSING_BIN] == pytest.approx(1)
+
+
+class UnitNorm(Towers):
+    def forward(self, numbers, codes):
+        embedded = self.codes(codes)
+        direction = embedded / embedded.norm(dim=1, keepdim=True)
+        return self.head(torch.cat([direction, self.tower(numbers[:, :2]), numbers[:, 2:]], dim=1)).squeeze(1)
+
+
+class Packed(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.steps = torch.nn.GRU(1, 1, batch_first=True)
+
+    def forward(self, numbers, _):
+        packed = torch.nn.utils.rnn.pack_padded_sequence(numbers[..., None], [3], batch_first=True)
+        return self.steps(packed)[1].flatten()
+
+
+def test_a_model_may_divide_by_a_learned_value():
+    assert upload(LOOK, [[1, 50, 1, 1]], model=UnitNorm).sum() == pytest.approx(math.sqrt(3))
+
+
+def test_packed_sequences_are_measured():
+    look = FirstLook(layers=("steps.input_scaling",))
+    statistics = upload(look, [[1, 50, 1, 1]], model=Packed, weights=build_first_model(Packed()))
+    assert statistics[Size.LARGE] == pytest.approx(1)
+
+
+def test_a_long_example_does_not_multiply_another_layers_columns():
+    wide = np.broadcast_to(0.0, (1, 1, 2**20))
+    assert count_bins(search(HEAD, TOWER, columns=1), np.zeros((1, 2**16, 1)), wide)[0, ZERO_BIN] == 1
+
+
+class Inverting(torch.nn.Linear):
+    def forward(self, inputs):
+        return torch.linalg.inv(super().forward(inputs[..., None]).mean(dim=1)[..., None]).flatten(1)
+
+
+def test_weights_on_which_padding_fails_do_not_reveal_a_common_length(caplog):
+    task = task_of({"model": lambda: Inverting(1, 1), "data": print, "loss": functional.mse_loss}, version="")
+    hostile = {"weight": np.ones((1, 1), np.float32), "bias": np.zeros(1, np.float32)}
+    module, own_model = build_global_model(task, layout.dump(hostile, {}), verdicts={})
+    rows = lazy_rows(task, [(torch.ones(length), torch.zeros(1)) for length in (37, 32)], "cpu", None)
+    slots = np.array([0, 1, *[PADDING_SLOT] * 30])
+    options = {"clip_norm": 1.0, "learning_rate": 32, "declared_examples": 32, "own_model": own_model}
+    step = one_step(module, functional.mse_loss, rows, None, slots=slots, **options)
+    assert math.hypot(*(part.item() for part in step.values())) == pytest.approx(1)
+    assert "1 of 2 examples count as 0" in caplog.text
 
 
 def with_scales(centre, scale):

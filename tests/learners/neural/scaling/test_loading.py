@@ -65,7 +65,49 @@ class Series(nn.Module):
         return self.head(self.steps(inputs)[0][:, -1])
 
 
+class Aliased(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first = nn.Linear(3, 3)
+        self.last = nn.Linear(3, 3)
+        self.layers = nn.Sequential(self.first, nn.ReLU(), self.last)
+
+    def forward(self, inputs):
+        return self.layers(inputs)
+
+
+def build_tied():
+    model = Aliased()
+    model.last.weight = model.first.weight
+    return model
+
+
+@pytest.mark.parametrize("build", [Aliased, build_tied])
+def test_shared_layers_and_weights_load_as_they_were_trained(build):
+    model = build_global(build)
+    trained, _ = build_global_model(make_task(build), model.content)
+    inputs = 10 + 4 * torch.rand(7, 3)
+    assert list_added_layers(model.weights) == ["first.input_scaling", "last.target_scaling"]
+    torch.testing.assert_close(model.load_into(build())(inputs), trained(inputs))
+
+
+def test_tied_weights_have_no_plain_form():
+    with pytest.raises(fedbucket.TaskError, match="does not fold"):
+        fedbucket.plain_weights(build_global(build_tied).load_into(build_tied()))
+
+
+@pytest.mark.lengthy
+def test_a_compiled_model_notices_the_scaling():
+    model = build_global(Aliased)
+    compiled = Aliased()
+    compiled.compile(backend="eager")
+    inputs = 10 + torch.rand(2, 3)
+    compiled(inputs)
+    torch.testing.assert_close(model.load_into(compiled)(inputs), model.load_into(Aliased())(inputs))
+
+
 FOLDING = {
+    "two names": (Aliased, (3,)),
     "dense": (build_linear, (3,)),
     "images": (lambda: nn.Sequential(nn.Conv2d(2, 2, 3), nn.Flatten(), nn.Linear(8, 2)), (2, 4, 4)),
     "series": (Series, (5, 3)),
