@@ -26,12 +26,12 @@ class StatisticsPlan(NamedTuple):
     """What batch normalisation does in a round. By default, it follows PyTorch.
 
     Attributes:
-        is_fixed: whether it uses its stored statistics, and leaves them unchanged.
+        fixed_layers: the layers that use their stored statistics, and leave them unchanged.
         warmup_steps: the number of first steps over which the learning rate rises.
         pretrained_factor: the factor on the automatic rate of the pretrained weights.
     """
 
-    is_fixed: bool = False
+    fixed_layers: tuple[Module, ...] = ()
     warmup_steps: int = 0
     pretrained_factor: float = 1.0
 
@@ -44,29 +44,50 @@ def plan_statistics(module: Module, settings: FederationSettings, model: Layout,
     if not allows_moment_weights(settings):
         return PYTORCH_STATISTICS
     is_late = round_ >= _OWN_STATISTICS_SHARE * settings.rounds
-    if not follows_version_3(settings) or not _has_pretrained_norms(module, model):
-        return StatisticsPlan(is_fixed=is_late)
+    fixed_layers = _list_norms(module) if is_late else ()
+    pretrained_layers = _list_pretrained_norms(module, model) if follows_version_3(settings) else ()
+    if not pretrained_layers:
+        return StatisticsPlan(fixed_layers)
     # Fitting `Standardize` takes a varying number of rounds, and the round after the most of them surely trains.
-    last_measured_round = USUAL_ROUNDS if list_scaling_layers(model.tensors) else 0
-    is_fixed = is_late or round_ > last_measured_round
-    return StatisticsPlan(is_fixed, _WARMUP_STEPS, _PRETRAINED_FACTOR)
+    last_adapting_round = USUAL_ROUNDS if list_scaling_layers(model.tensors) else 0
+    if not is_late and round_ > last_adapting_round:
+        fixed_layers = pretrained_layers
+    return StatisticsPlan(fixed_layers, _WARMUP_STEPS, _PRETRAINED_FACTOR)
 
 
-def list_norms(module: Module) -> list[Module]:
+def _list_norms(module: Module) -> tuple[Module, ...]:
     """Return the layers of batch normalisation that store statistics."""
-    return [layer for layer in module.modules() if is_batch_norm(layer) and layer.running_mean is not None]
+    return tuple(layer for layer in module.modules() if is_batch_norm(layer) and layer.running_mean is not None)
 
 
-def _has_pretrained_norms(module: Module, model: Layout) -> bool:
-    """Return whether the study has automatic rates, and a layer of batch normalisation is pretrained or frozen."""
+def _list_pretrained_norms(module: Module, model: Layout) -> tuple[Module, ...]:
+    """Return the layers of batch normalisation, if all are pretrained or frozen, and the study has automatic rates.
+
+    One that directly follows a new layer is left out, because the scale of its inputs changes fast.
+    """
     rates = read_tensor_rates(model.metadata)
     if rates is None:  # fixed statistics can ruin a model at a higher rate, which the user may have chosen
-        return False
+        return ()
     pretrained = {weight for name, weight in module.named_parameters() if name in rates.pretrained}
-    weights = [weight for layer in list_norms(module) for weight in layer.parameters(recurse=False)]
-    if not weights:  # such layers only show what the rest of the model is
-        return bool(pretrained) and bool(list_norms(module))
-    return any(weight in pretrained or _is_frozen_after_training(weight) for weight in weights)
+
+    def is_pretrained(layer: Module) -> bool:
+        weights = list(layer.parameters(recurse=False))
+        if not weights:  # it counts as the rest of the model does
+            return bool(pretrained)
+        return any(weight in pretrained or _is_frozen_after_training(weight) for weight in weights)
+
+    norms = set(_list_norms(module))
+    if not all(map(is_pretrained, norms)):  # a new decoder learns badly on fixed statistics, even the backbone's
+        return ()
+    layers = []
+    follows_new_layer = False
+    for layer in module.modules():
+        if layer in norms and not follows_new_layer:
+            layers.append(layer)
+        matrices = [weight for weight in layer.parameters(recurse=False) if weight.ndim > 1]
+        if matrices or layer in norms:
+            follows_new_layer = any(weight.requires_grad and weight not in pretrained for weight in matrices)
+    return tuple(layers)
 
 
 def _is_frozen_after_training(weight: Tensor) -> bool:

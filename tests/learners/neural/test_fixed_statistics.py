@@ -82,7 +82,7 @@ def list_moved_statistics(build, settings, round_):
     return [not np.array_equal(array, weights[name]) for name, array in means.items()]
 
 
-@pytest.mark.parametrize("build", [build_pretrained, build_frozen, build_with_decoder, build_without_affine])
+@pytest.mark.parametrize("build", [build_pretrained, build_frozen, build_without_affine])
 def test_statistics_adapt_in_the_first_round_only(build):
     assert all(list_moved_statistics(build, study(), round_=0))
     assert not any(list_moved_statistics(build, study(), round_=1))
@@ -105,12 +105,23 @@ def test_other_studies_fix_them_in_the_last_quarter(build, train):
     assert not any(list_moved_statistics(build, study(**train), round_=15))
 
 
+def build_with_new_first_layer():
+    model = nn.Sequential(build_backbone(), build_backbone(), nn.Linear(WIDTH, 2))
+    model[0][0] = nn.Linear(WIDTH, WIDTH, bias=False)
+    return model
+
+
+def test_the_statistics_after_a_new_layer_adapt_until_the_last_quarter():
+    assert list_moved_statistics(build_with_new_first_layer, study(), round_=14) == [True, False]
+    assert list_moved_statistics(build_with_new_first_layer, study(), round_=15) == [False, False]
+
+
 def test_statistics_wait_for_the_rounds_that_fit_standardize():
     task = make_task(
         model=lambda: nn.Sequential(fedbucket.Standardize(WIDTH), build_pretrained()), data=lambda *_: None
     )
     model = layout.layout_of(initial_model(task, study()))
-    are_fixed = [plan_statistics(task.model(seed=0), study(), model, round_).is_fixed for round_ in range(7)]
+    are_fixed = [bool(plan_statistics(task.model(seed=0), study(), model, round_).fixed_layers) for round_ in range(7)]
     assert are_fixed == [False] * 5 + [True] * 2
 
 
@@ -137,6 +148,7 @@ def test_a_round_equals_adamw_with_its_rates_and_warm_up(version, batch_size, fa
         np.testing.assert_allclose(weights[name], expected.detach(), atol=1e-5)
 
 
-def test_an_untrained_network_trains_as_in_version_2():
-    (_, second), (_, third) = (train_round(build_untrained, study(fedavg_version=n), 3, draw_rows()) for n in (2, 3))
+@pytest.mark.parametrize("build", [build_untrained, build_with_decoder])
+def test_a_network_with_new_normalisation_trains_as_in_version_2(build):
+    (_, second), (_, third) = (train_round(build, study(fedavg_version=n), 3, draw_rows()) for n in (2, 3))
     np.testing.assert_equal(third, second)
