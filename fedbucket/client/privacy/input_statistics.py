@@ -78,7 +78,8 @@ def _count_columns(values: Values, centres: Values) -> Values:
     histograms = math.prod(examples) * columns
     bins = BINS * np.arange(histograms).reshape(*examples, 1, columns) + np.stack([upper, lower])
     shares = np.stack([upper_share, 1 - upper_share]) / max(1, positions)
-    return np.bincount(bins.ravel(), shares.ravel(), minlength=histograms * BINS).reshape(*examples, columns, BINS)
+    counts = np.bincount(bins.ravel(), shares.ravel(), minlength=histograms * BINS)
+    return counts.astype(np.float64, copy=False).reshape(*examples, columns, BINS)
 
 
 def classify_sizes(look: FirstLook, parts: Sequence[Values]) -> Values:
