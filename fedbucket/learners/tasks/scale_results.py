@@ -19,7 +19,7 @@ _SOURCES = {
     "unfitted": "not fitted",
     "public": "public",
     "fitted": "estimated",
-    "indicator": "mostly 0 or 1, so not scaled",
+    "indicator": "mostly 0 or 1, or learned, so not scaled",
     "unknown": "unknown, or constant",
     "shared": "unknown, so shared with other columns",
 }
@@ -110,7 +110,7 @@ def tabulate_scales(columns: Sequence[Any], is_private: bool, *, of_targets: boo
         figures = _format_figures(as_number(column.get("centre")), as_number(column.get("scale")))
         source = _INHERITED if column.get("inherited") else _SOURCES.get(str(column.get("status")), DASH)
         rows.append(Row(str(index), (*figures, source)))
-    notes = ["Columns are counted from 0."]
+    notes = ["Columns are counted from 0." if of_targets else "Columns are the first layers' inputs, counted from 0."]
     if _has_own_estimates(columns):
         origin = "noised releases" if is_private else "from coarse histograms"
         notes.append(f"Estimates are {origin}: do not report them as means or standard deviations.")

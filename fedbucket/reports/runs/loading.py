@@ -60,6 +60,8 @@ def _resolve_task(source: Source | Table) -> tuple[TaskCode, Table | None]:
         return source, None
     if isinstance(source, Table):
         return BUILT_IN["table"], source
+    if callable(source):
+        raise SettingsError("task", ['expected a file, or functions by name, such as {"model": build_model}'])
     path = Path(source)
     if path.suffix not in (".json", ".toml"):
         return path, None

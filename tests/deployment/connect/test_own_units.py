@@ -22,6 +22,7 @@ from tests.support.neural.raw_data import (
     CENTRES,
     SCALES,
     Towers,
+    WideAndDeep,
     build_first_model,
     build_linear,
     draw_amounts,
@@ -67,6 +68,14 @@ def test_the_baselines_and_personalised_models_get_the_scaling_too():
     assert not [notice for notice in rehearsal.result.notices if "fail" in str(notice)]
     assert rehearsal.summary["metrics"]["pooled"]["r2"] > 0.98
     assert measure_r2(fedbucket.personalize(rehearsal.model(), rows["north"], nn.MSELoss())) > 0.7
+
+
+@pytest.mark.parametrize("build", [WideAndDeep, lambda: nn.Sequential(nn.Linear(3, 2), nn.Softplus())])
+def test_an_output_need_not_be_that_of_one_layer(build):
+    options = QUICK | {"rounds": 60, "test": draw_amounts(200), "baselines": True}
+    rehearsal = fedbucket.simulate(build(), draw_amounts(3000), nn.MSELoss(), **options)
+    assert measure_r2(rehearsal.model()) > 0.8
+    assert rehearsal.summary["metrics"]["pooled"]["r2"] > 0.95
 
 
 def test_raw_columns_beside_embeddings_are_scaled():

@@ -48,3 +48,16 @@ def build_first_model(model, loss=nn.functional.cross_entropy, epsilon=4.0, **op
     """Return the weights of the initial model that `new_from_model` would write."""
     request = ExternalRequest(b"", {"north": 1000}, epsilon, unit="example", **options)
     return layout.load(build_initial_model(model, draft_settings("study", request), loss).content)
+
+
+class WideAndDeep(nn.Module):
+    """Its first output is the sum of two layers, and its second has a layer of its own."""
+
+    def __init__(self):
+        super().__init__()
+        self.deep = nn.Sequential(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 1))
+        self.wide = nn.Linear(3, 1)
+        self.second = nn.Linear(3, 1)
+
+    def forward(self, inputs):
+        return torch.cat([self.deep(inputs) + self.wide(inputs), self.second(inputs)], dim=1)

@@ -27,7 +27,7 @@ _TOLERANCE = 1e-5  # relative; reordering a sum changes it by less
 
 _BROADCASTS = (
     "loss() broadcasts a tensor of shape (n, 1) against one of shape (n,). It compares every output with every target, "
-    "so the model would learn only a constant. Give both the same shape, as in output.squeeze(-1) - target"
+    "so the model would learn only a constant. Give both the same shape, as in output.flatten() - target.flatten()"
 )
 
 

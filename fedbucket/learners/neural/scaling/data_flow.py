@@ -4,8 +4,9 @@ The coordinator does not know the inputs' shapes, so the model is traced symboli
 inputs cannot be traced, and its layers are then taken in the order of their declaration.
 """
 
+import operator
 import warnings
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import fx, nn
@@ -14,14 +15,23 @@ from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.module_copies import copy_module
 
 _JOINS = (torch.cat, torch.concat, torch.concatenate, torch.hstack, torch.column_stack, torch.stack)
+_SUMS = (operator.add, operator.sub, torch.add)
+_RESHAPES = ("squeeze", "flatten", "view", "reshape", torch.squeeze, torch.flatten, torch.reshape)
 _EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 
 
 class Ends(NamedTuple):
-    """The names of the layers with weights that get raw inputs, possibly beside learned ones, and of the last one."""
+    """The ends of a model.
+
+    Attributes:
+        first: the names of the layers with weights that get raw inputs, possibly beside learned ones.
+        last: the name of the last such layer to be called.
+        joined_outputs: the output's width, if it is the sum or the concatenation of several linear layers; else 0.
+    """
 
     first: list[str]
     last: str | None
+    joined_outputs: int = 0
 
 
 def find_ends(model: nn.Module) -> Ends:
@@ -60,7 +70,32 @@ def _follow_inputs(graph: fx.Graph, layers: dict[str, nn.Module]) -> Ends:
             learned.add(node)
     if not gets_raw:  # the model is itself a layer
         return _guess_ends(layers)
-    return Ends([name for name, is_first in gets_raw.items() if is_first], last=list(gets_raw)[-1])
+    first = [name for name, is_first in gets_raw.items() if is_first]
+    output = _skip_reshapes(graph.output_node().args[0])
+    is_joined = isinstance(output, fx.Node) and output.op != "call_module"
+    return Ends(first, list(gets_raw)[-1], _measure_linear_width(output, layers) if is_joined else 0)
+
+
+def _skip_reshapes(node: Any) -> Any:
+    while isinstance(node, fx.Node) and node.op in ("call_method", "call_function") and node.target in _RESHAPES:
+        node = node.args[0]
+    return node
+
+
+def _measure_linear_width(node: Any, layers: dict[str, nn.Module]) -> int:
+    """Return the width of a value that consists only of the outputs of linear layers; 0 for any other."""
+    node = _skip_reshapes(node)
+    if not isinstance(node, fx.Node):
+        return 0
+    layer = layers.get(str(node.target)) if node.op == "call_module" else None
+    if isinstance(layer, nn.Linear):
+        return layer.out_features
+    if node.target in _SUMS:
+        return min(_measure_linear_width(part, layers) for part in node.args)
+    if node.target in _JOINS and isinstance(node.args[0], list | tuple):
+        widths = [_measure_linear_width(part, layers) for part in node.args[0]]
+        return sum(widths) if all(widths) else 0
+    return 0
 
 
 def _uses_weights(node: fx.Node, layers: dict[str, nn.Module]) -> bool:

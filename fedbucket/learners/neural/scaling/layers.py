@@ -1,10 +1,10 @@
 """Add scaling layers to a module, and make a module follow those that a weight file records.
 
-Each is a child of one of the model's own layers, its *host*, and acts through a hook. So the model keeps its class, its
-code and the names of its weights. `protocol.added_scaling` has the three kinds.
+Each is a child of the model or of one of its layers, its *host*, and acts through a hook. So the model keeps its class,
+its code and the names of its weights. `protocol.added_scaling` has the three kinds.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -54,7 +54,8 @@ class TargetScaling(AddedScaling):
     def forward(self, inputs: Tensor) -> Tensor:
         fixed = inputs.detach()
         gradient_factor = self.scale ** (1 - (self.degree or 0))
-        return self.centre + self.scale * fixed + gradient_factor * (inputs - fixed)
+        scaled = self.centre + self.scale * fixed + gradient_factor * (inputs - fixed)
+        return scaled.reshape(inputs.shape)  # a whole model's output may have no axis
 
 
 def count_scaled_columns(host: Any, kind: str) -> int:
@@ -75,9 +76,13 @@ def count_scaled_columns(host: Any, kind: str) -> int:
     return columns if columns <= MAX_COLUMNS else 0
 
 
-def add_layer(host: Any, kind: str) -> None:
-    """Add an unfitted layer to a host for which `count_scaled_columns` is positive."""
-    columns = count_scaled_columns(host, kind)
+def can_scale_whole_output(model: nn.Module) -> bool:
+    """Return whether a model can itself host a layer for targets. A `Sequential` would also call it as its own."""
+    return not isinstance(model, nn.Sequential) and any(True for _ in model.children())
+
+
+def add_layer(host: Any, kind: str, columns: int) -> None:
+    """Add an unfitted layer to a host that can take it."""
     own_tensor = next(iter(host.state_dict().values()), torch.zeros(()))
     layer: AddedScaling
     if kind == TARGET_SCALING:
@@ -123,9 +128,9 @@ def remove_layer(model: nn.Module, name: str) -> None:
     delattr(model.get_submodule(host), kind)
 
 
-def apply_recorded_scaling(model: nn.Module, names: Collection[str]) -> None:
-    """Give a model the added layers of a weight file with these tensor names, where it can take them, and no others."""
-    recorded = list_added_layers(names)
+def apply_recorded_scaling(model: nn.Module, arrays: Mapping[str, NDArray[Any]]) -> None:
+    """Give a model the added layers of a weight file with these tensors, where it can take them, and no others."""
+    recorded = list_added_layers(arrays)
     present = find_added_layers(model)
     for name in present.keys() - recorded:
         if split_layer(name)[1] != BATCH_SCALING:
@@ -133,8 +138,11 @@ def apply_recorded_scaling(model: nn.Module, names: Collection[str]) -> None:
     hosts = dict(model.named_modules())
     for name in recorded:
         host, kind = split_layer(name)
-        if name not in present and count_scaled_columns(hosts.get(host), kind):
-            add_layer(hosts[host], kind)
+        columns = count_scaled_columns(hosts.get(host), kind)
+        if not columns and name == TARGET_SCALING and can_scale_whole_output(model):
+            columns = arrays[StandardizeTensors.of(name).centre].size
+        if columns and name not in present:
+            add_layer(hosts[host], kind, columns)
 
 
 def fold_target_scaling(model: nn.Module, arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
@@ -145,7 +153,12 @@ def fold_target_scaling(model: nn.Module, arrays: Mapping[str, NDArray[Any]]) ->
         name, _ = split_layer(layer)
         weight, bias = (arrays.get(name_tensor(name, tensor)) for tensor in ("weight", "bias"))
         centre, scale, _ = (arrays[tensor] for tensor in StandardizeTensors.of(layer))
-        if name not in hosts or weight is None or bias is None or shares_weights(model, hosts[name]):
+        if (
+            type(hosts.get(name)) is not nn.Linear
+            or weight is None
+            or bias is None
+            or shares_weights(model, hosts[name])
+        ):
             continue
         if weight.shape[:1] == centre.shape == scale.shape == bias.shape:
             for alias in list_names(model, hosts[name]):
@@ -176,6 +189,7 @@ def _scale_if_suitable(layer: InputScaling, inputs: Any) -> Any:
     return layer(inputs).to(inputs.dtype) if layer.has_columns(inputs) else inputs
 
 
-def _scale_output(host: nn.Module, _: Any, output: Tensor) -> Tensor:
-    scaled: Tensor = host.get_submodule(TARGET_SCALING)(output)
-    return scaled.to(output.dtype)
+def _scale_output(host: nn.Module, _: Any, output: Any) -> Any:
+    if not isinstance(output, Tensor):
+        return output
+    return host.get_submodule(TARGET_SCALING)(output).to(output.dtype)

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from fedbucket.learners.neural.data.structures import map_tensors
 from fedbucket.learners.neural.scaling.data_flow import is_weighted
@@ -21,6 +22,7 @@ Recorded = dict[str, Tensor]
 # A learned value times the first is below the second. A factor of 0 would break a model that divides by its norm.
 _HIDING_FACTOR = 2.0**-56
 _NEGLIGIBLE = 2.0**-44
+_ROUNDING = 1e-5  # relative
 
 
 @contextmanager
@@ -80,15 +82,17 @@ class ColumnRecorder:
             yield
 
     def record_targets(self, output: Any, targets: Any) -> None:
-        """Record the targets of the last layer's outputs. One that the model changes further has a missing target."""
+        """Record the targets of each layer for them, as the values that this layer would have to output."""
         for name, own in self._outputs.items():
             if all(isinstance(part, Tensor) and part.numel() == own.numel() for part in (output, targets)):
-                is_own = output.detach().reshape(own.shape) == own
-                values = torch.where(is_own, targets.reshape(own.shape).to(self.layers[name].centre), torch.nan)
-                self._recorded[name] = values.reshape(-1, own.shape[-1])
+                layer = self.layers[name]
+                amounts = targets.reshape(own.shape).to(layer.centre)
+                values = _trace_back(own, output.detach().reshape(own.shape), amounts)
+                self._recorded[name] = values.reshape(-1, layer.features)
 
-    def _keep_output(self, name: str, _: nn.Module, __: Any, output: Tensor) -> None:
-        self._outputs[name] = output.detach().clone()
+    def _keep_output(self, name: str, _: nn.Module, __: Any, output: Any) -> None:
+        if isinstance(output, Tensor):
+            self._outputs[name] = output.detach().clone()
 
     def _hide_learned(self, _: nn.Module, __: Any, output: Any) -> Any:
         """Make a learned value negligible, such as an embedding, if it may yet reach an added layer.
@@ -102,3 +106,11 @@ class ColumnRecorder:
     def _forget(self) -> None:
         self._recorded = {}
         self._outputs = {}
+
+
+def _trace_back(own: Tensor, output: Tensor, targets: Tensor) -> Tensor:
+    """Return the layer's outputs that would give the targets; NaN unless only a ReLU or a softplus can follow it."""
+    is_direct = (output == own) | (output == own.relu())
+    is_softplus = (output - functional.softplus(own)).abs() <= _ROUNDING * output
+    before_softplus = targets + (-(-targets).expm1()).log()
+    return torch.where(is_direct, targets, torch.where(is_softplus, before_softplus, torch.nan))

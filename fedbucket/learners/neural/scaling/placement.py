@@ -4,7 +4,12 @@ from torch import nn
 
 from fedbucket.learners.neural.scaling.data_flow import find_ends
 from fedbucket.learners.neural.scaling.distance import measure_degree
-from fedbucket.learners.neural.scaling.layers import add_layer, count_scaled_columns, find_added_layers
+from fedbucket.learners.neural.scaling.layers import (
+    add_layer,
+    can_scale_whole_output,
+    count_scaled_columns,
+    find_added_layers,
+)
 from fedbucket.learners.neural.scaling.untrained import is_untrained
 from fedbucket.learners.neural.standardize import find_standardize
 from fedbucket.learners.neural.task import Task
@@ -27,10 +32,13 @@ def add_scaling(task: Task, model: nn.Module, settings: FederationSettings, *, k
         _add_input_scaling([model.get_submodule(name) for name in ends.first], settings)
     if ends.last is None:
         return
-    last = model.get_submodule(ends.last)
-    outputs = count_scaled_columns(last, TARGET_SCALING)
+    host = model.get_submodule(ends.last)
+    outputs = count_scaled_columns(host, TARGET_SCALING)
+    if ends.joined_outputs and can_scale_whole_output(model):
+        host = model
+        outputs = ends.joined_outputs
     if outputs and (not knows_loss or measure_degree(task, outputs) is not None):
-        add_layer(last, TARGET_SCALING)
+        add_layer(host, TARGET_SCALING, outputs)
 
 
 def _add_input_scaling(hosts: list[nn.Module], settings: FederationSettings) -> None:
@@ -41,4 +49,4 @@ def _add_input_scaling(hosts: list[nn.Module], settings: FederationSettings) -> 
         return
     for (host, kind), count in columns.items():
         if count:
-            add_layer(host, kind)
+            add_layer(host, kind, count)

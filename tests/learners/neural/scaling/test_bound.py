@@ -18,7 +18,7 @@ from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol.added_scaling import FirstLook, Size
 from fedbucket.protocol.clipping import STATISTICS, Clipping, read_clipping
 from fedbucket.protocol.errors import PrivacyError
-from fedbucket.protocol.scales import BINS, MISSING_BIN, ZERO_BIN, Column, ScaleSearch, Status
+from fedbucket.protocol.scales import BINS, KNOTS, MISSING_BIN, ZERO_BIN, Column, ScaleSearch, Status
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create.external import ExternalRequest, draft_settings
 from tests.support.neural.raw_data import Towers, build_first_model
@@ -40,6 +40,11 @@ class General(Towers):
 class Positive(Towers):
     def forward(self, numbers, codes):
         return functional.softplus(super().forward(numbers, codes))
+
+
+class OwnUnit(Towers):
+    def forward(self, numbers, codes):
+        return 1000 * super().forward(numbers, codes)
 
 
 def search(*layers, columns, centre=0.0):
@@ -78,9 +83,15 @@ def test_a_first_look_counts_each_examples_class(path):
     np.testing.assert_allclose(upload(LOOK, rows, **path), expected.ravel() / math.sqrt(3))
 
 
-@pytest.mark.parametrize("options", [{"model": Positive}, {"loss": torch.nn.BCEWithLogitsLoss()}], ids=str)
+@pytest.mark.parametrize("options", [{"model": OwnUnit}, {"loss": torch.nn.BCEWithLogitsLoss()}], ids=str)
 def test_only_a_regressions_own_output_has_targets(options):
     assert not upload(LOOK, [[1, 1, 1, 1]], **options)[-len(Size) :].any()
+
+
+def test_targets_are_traced_back_through_a_softplus():
+    target = functional.softplus(torch.tensor(-3.0)).item()
+    histogram = upload(search(TARGETS, columns=1), [[1, 1, 1, target]], model=Positive)
+    assert histogram[:ZERO_BIN] @ KNOTS == pytest.approx(-3, rel=1e-4)
 
 
 def test_learned_columns_count_as_zeros(path):

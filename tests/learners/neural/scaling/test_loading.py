@@ -136,6 +136,12 @@ def test_scaling_that_does_not_fold_is_refused(first):
         fedbucket.plain_weights(build_global(build).load_into(build()))
 
 
+def test_load_says_how_to_pass_a_models_function(tmp_path):
+    build_global(build_linear).save(tmp_path / "model.safetensors")
+    with pytest.raises(fedbucket.SettingsError, match="functions by name"):
+        fedbucket.load(tmp_path / "model.safetensors", build_linear)
+
+
 def test_a_wrong_width_gets_the_error_of_the_users_own_layer():
     with pytest.raises(RuntimeError, match="cannot be multiplied"):
         build_global(build_linear).load_into(build_linear())(torch.zeros(1, 4))
