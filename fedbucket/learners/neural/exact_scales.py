@@ -29,7 +29,7 @@ def fit_exact_scales(task: Task, module: Module, dataset: Dataset[Any], device: 
 
     As in a study, an added layer that the examples do not need is removed.
     """
-    balance_targets(task, module)
+    balance_targets(task, module, device)
     optional = list_optional_layers(module.state_dict())
     for name, layer in list(module.named_modules()):
         if not isinstance(layer, ColumnScales) or not layer.needs_fitting():

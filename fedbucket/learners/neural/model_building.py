@@ -21,9 +21,8 @@ from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.derived_buffers import list_derived_buffers, refresh_buffers
-from fedbucket.learners.neural.scaling.distance import balance_targets
 from fedbucket.learners.neural.scaling.layers import find_added_layers
-from fedbucket.learners.neural.scaling.placement import add_scaling
+from fedbucket.learners.neural.scaling.placement import add_input_scaling
 from fedbucket.learners.neural.standardize import ColumnScales
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into, view_floating
@@ -40,7 +39,7 @@ def build_trial_model(task: Task, settings: FederationSettings, device: str) -> 
     seed = derive_seed(settings.train.seed, "initial weights")
     is_private = settings.uses_dp
     module = task.model(seed)
-    add_scaling(task, module, settings)
+    add_input_scaling(task, module, settings)
     if is_private:
         with task.blamed("model()"):
             convert_batch_norms(module, settings.train.batch_norm)
@@ -69,7 +68,6 @@ def build_global_model(
         overwritten_names = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
         tensors = _keep_initial_tensors(task, module, overwritten_names)
     load_into(module, model, checks_base, is_for_round=True)
-    balance_targets(task, module)
     own_model = None
     if verdicts is not None:
         tensors |= _list_unfitted_scaling(module)  # trials must not use the coordinator's centres and scales

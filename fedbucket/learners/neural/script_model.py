@@ -79,6 +79,8 @@ class InitialModel:
 def build_initial_model(model: Any, settings: FederationSettings, loss: Any = None) -> InitialModel:
     """Build global model 0 as for a task: without the frozen base, and with batch normalisation converted under DP."""
     task = _build_task_without_data(model, "new_from_model()", loss)
+    if isinstance(model, Module):  # the task copies it to the CPU, but the loss may hold tensors on its device
+        task = replace(task, device=find_module_device(model))
     with keep_generators():
         is_module = isinstance(model, Module)
         content = initial_model(

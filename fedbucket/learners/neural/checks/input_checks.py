@@ -153,7 +153,7 @@ def _list_scaling(task: Task, settings: FederationSettings) -> list[str]:
     """Return the scaling layers of the model with which a study of this task starts."""
     with keep_generators():
         module = task.model(seed=0)
-    add_scaling(task, module, settings)
+    add_scaling(task, module, settings, knows_loss=False)
     return list_scaling_layers(module.state_dict())
 
 

@@ -28,6 +28,7 @@ from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
 from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows, reseed_held_generators
+from fedbucket.learners.neural.scaling.distance import balance_targets
 from fedbucket.learners.neural.task import Task, load_task, take_first
 from fedbucket.learners.neural.training import seed_secretly
 from fedbucket.learners.ranks import Frames
@@ -98,6 +99,7 @@ class RankWorker:
         dataset = take_first(examples, settings.declared(client.id).examples)
 
         module, initial_model = self._models.build(task, settings, model)
+        balance_targets(task, module, client.device)
         hold_statistics(module, settings.train.batch_norm)  # batch normalisation uses its stored statistics
         start_training(module.to(client.device), private=True)
         seed_secretly(self._uniforms)

@@ -18,23 +18,24 @@ _NEGLIGIBLE = 0.01  # a perfect output's loss, relative to a wrong one's; a root
 _MAX_DEGREE = 2
 
 
-def balance_targets(task: Task, model: torch.nn.Module) -> None:
+def balance_targets(task: Task, model: torch.nn.Module, device: str) -> None:
     """Let a model with scaled targets train as if they were standardised."""
     for layer in model.modules():
         if isinstance(layer, TargetScaling):
-            layer.degree = measure_degree(task, layer.features)
+            layer.degree = measure_degree(task, layer.features, device)
 
 
 @lru_cache(maxsize=4)
 @restores_loss
-def measure_degree(task: Task, outputs: int) -> int | None:
+def measure_degree(task: Task, outputs: int, device: str = "cpu") -> int | None:
     """Return the power of the targets' unit by which the loss grows: 2 if it is squared, and 1 if it is absolute.
 
     Return None for any loss that is no distance, such as one with a log link or a ranking.
     """
 
     def compute_loss(output: float, target: float) -> float:
-        return task.loss(torch.full((2, outputs), output), torch.full((2, outputs), target)).item()
+        pair = (torch.full((2, outputs), value, device=device) for value in (output, target))
+        return task.loss(*pair).item()
 
     try:
         with keep_generators(), torch.no_grad(), warnings.catch_warnings(action="ignore"):

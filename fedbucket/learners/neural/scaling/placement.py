@@ -2,7 +2,8 @@
 
 from torch import nn
 
-from fedbucket.learners.neural.scaling.data_flow import find_ends
+from fedbucket.learners.neural.devices import find_module_device
+from fedbucket.learners.neural.scaling.data_flow import Ends, find_ends
 from fedbucket.learners.neural.scaling.distance import measure_degree
 from fedbucket.learners.neural.scaling.layers import (
     add_layer,
@@ -25,23 +26,30 @@ def add_scaling(task: Task, model: nn.Module, settings: FederationSettings, *, k
     Args:
         knows_loss: False if the sites may use any loss. They then show in the first look whether it is a regression's.
     """
-    if not can_add_scaling(settings) or task.trains_itself or find_added_layers(model) or not is_untrained(model):
-        return
-    ends = find_ends(model)
-    if find_standardize(model) is None:
-        _add_input_scaling([model.get_submodule(name) for name in ends.first], settings)
-    if ends.last is None:
+    ends = add_input_scaling(task, model, settings)
+    if ends is None or ends.last is None:
         return
     host = model.get_submodule(ends.last)
     outputs = count_scaled_columns(host, TARGET_SCALING)
     if ends.joined_outputs and can_scale_whole_output(model):
         host = model
         outputs = ends.joined_outputs
-    if outputs and (not knows_loss or measure_degree(task, outputs) is not None):
+    device = task.device or find_module_device(model)
+    if outputs and (not knows_loss or measure_degree(task, outputs, device) is not None):
         add_layer(host, TARGET_SCALING, outputs)
 
 
-def _add_input_scaling(hosts: list[nn.Module], settings: FederationSettings) -> None:
+def add_input_scaling(task: Task, model: nn.Module, settings: FederationSettings) -> Ends | None:
+    """Add only the layers for inputs, which trials need. Return the model's ends; None if it keeps its units."""
+    if not can_add_scaling(settings) or task.trains_itself or find_added_layers(model) or not is_untrained(model):
+        return None
+    ends = find_ends(model)
+    if find_standardize(model) is None:
+        _add_to_hosts([model.get_submodule(name) for name in ends.first], settings)
+    return ends
+
+
+def _add_to_hosts(hosts: list[nn.Module], settings: FederationSettings) -> None:
     replaces_batch_norm = settings.uses_dp and settings.train.batch_norm == "auto"
     kinds = (INPUT_SCALING, BATCH_SCALING) if replaces_batch_norm else (INPUT_SCALING,)
     columns = {(host, kind): count_scaled_columns(host, kind) for host in hosts for kind in kinds}

@@ -28,7 +28,7 @@ def is_untrained(model: nn.Module) -> bool:
 @torch.no_grad()
 def is_standard_normal(table: Tensor) -> bool:
     """Return whether an embedding looks like PyTorch's independent initial values, apart from a padding row."""
-    values = table[table.any(dim=1)].double()
+    values = table[table.any(dim=1)].cpu().double()
     largest_singular_value = torch.linalg.matrix_norm(values[:_MAX_ROWS], ord=2)
     if largest_singular_value > sum(map(math.sqrt, values[:_MAX_ROWS].shape)) + _EDGE_MARGIN:  # related rows
         return False

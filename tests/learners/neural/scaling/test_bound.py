@@ -14,6 +14,7 @@ from fedbucket.learners.neural.model_building import GlobalModels, build_global_
 from fedbucket.learners.neural.per_example.lazy_rows import split_stacked
 from fedbucket.learners.neural.per_example.row_loading import lazy_rows
 from fedbucket.learners.neural.privacy.private_steps import one_step
+from fedbucket.learners.neural.scaling.distance import balance_targets
 from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol.added_scaling import FirstLook, Size
 from fedbucket.protocol.clipping import STATISTICS, Clipping, read_clipping
@@ -56,6 +57,7 @@ def upload(query, rows, model=Towers, loss=functional.mse_loss, is_lazy=False, w
     """Return the statistics of rows that each have three inputs and a target. The weights' part must be 0."""
     task = task_of({"model": model, "data": print, "loss": loss}, version="")
     module, _ = build_global_model(task, layout.dump(weights, Clipping(1.0, "scales", query).to_metadata()))
+    balance_targets(task, module, "cpu")
     values = torch.tensor(rows, dtype=torch.float32)
     examples = (values[:, :3], torch.ones(len(rows), dtype=torch.long)), values[:, 3]
     if is_lazy:
