@@ -7,6 +7,7 @@ rounds, and a column leaves the search once it is known. The last round writes t
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial
+from statistics import median
 
 import numpy as np
 
@@ -16,13 +17,24 @@ from fedbucket.aggregator.strategies.server_optimizers import Optimizer
 from fedbucket.aggregator.strategies.stripes import Rule, Values, Workspace, locate_pieces
 from fedbucket.aggregator.strategies.tuning.scale_estimates import Estimate, estimate_column, estimate_shared_scale
 from fedbucket.aggregator.strategies.tuning.statistics import compute_mean_noise_sd, read_mean_statistics
-from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery, Size, is_needed
+from fedbucket.protocol.added_scaling import (
+    INPUT_SCALING,
+    FirstLook,
+    ScaleQuery,
+    Size,
+    is_for_targets,
+    is_needed,
+    list_added_layers,
+)
 from fedbucket.protocol.clipping import PHASE
 from fedbucket.protocol.scale_plan import start_next_search
 from fedbucket.protocol.scales import BINS, SCALES, Column, ScaleSearch, StandardizeTensors, Status, list_scaling_layers
 from fedbucket.protocol.settings.private_score import count_training_rounds
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
+
+_SMALL_SPREAD = 0.3
+_MAX_REOPENED_COLUMNS = 256  # more would take many rounds
 
 
 def advance_search(search: ScaleSearch, statistics: Values, noise_sd: float) -> ScaleSearch | list[Column]:
@@ -59,6 +71,7 @@ def plan_scale_round(inputs: Inputs, query: ScaleQuery, idle_optimizer: Optimize
         search = result
     else:
         buffers |= _fill_buffers(inputs.model, buffers, query.layers, result)
+        buffers |= _reopen_inputs(buffers, query, result)
     search = search or start_next_search(buffers, noise_sd, count_training_rounds(inputs.settings))
     metadata = {SCALES: search.model_dump_json()} if search else {SCALES: "", PHASE: ""}
     step = idle_optimizer.step if idle_optimizer else None  # it passes on the new values of buffers
@@ -105,6 +118,20 @@ def _mark_unused(
         if not is_needed(layer, len(buffers[name]), shares, factor * noise_sd):
             statuses[name] = np.full_like(buffers[name], Status.UNUSED)
     return statuses
+
+
+def _reopen_inputs(buffers: Mapping[str, Values], search: ScaleSearch, columns: Sequence[Column]) -> dict[str, Values]:
+    """Return the status that starts a search of the unused layers for inputs, if the targets have a small spread.
+
+    Such inputs often have that spread too, as the past of a series does. The weights would have to grow by its inverse.
+    """
+    if not is_for_targets(search.layer) or median(column.scale or 1.0 for column in columns) > _SMALL_SPREAD:
+        return {}
+    names = [StandardizeTensors.of(layer).status for layer in list_added_layers(buffers, INPUT_SCALING)]
+    unused = [name for name in names if (buffers[name] == Status.UNUSED).all()]
+    if sum(len(buffers[name]) for name in unused) > _MAX_REOPENED_COLUMNS:
+        return {}
+    return {name: np.full_like(buffers[name], Status.UNFITTED) for name in unused}
 
 
 def _fill_buffers(

@@ -78,6 +78,13 @@ def test_an_output_need_not_be_that_of_one_layer(build):
     assert rehearsal.summary["metrics"]["pooled"]["r2"] > 0.95
 
 
+@pytest.mark.parametrize(("spread", "is_scaled"), [(0.05, True), (1, False)])
+def test_inputs_of_a_usual_size_are_scaled_with_narrow_targets(spread, is_scaled):
+    inputs = 0.5 + spread * draw_standard(1500)
+    model = fedbucket.simulate(build_linear(), (inputs, inputs[:, 1:]), nn.MSELoss(), **QUICK).model()
+    assert hasattr(model[0], "input_scaling") == is_scaled
+
+
 def test_raw_columns_beside_embeddings_are_scaled():
     standard = draw_standard(1500)
     inputs = CENTRES + SCALES * standard, torch.arange(1500) % 30
