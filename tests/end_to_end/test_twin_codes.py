@@ -101,7 +101,11 @@ def test_a_run_that_has_begun_with_twin_levels_is_not_refused(tmp_path, monkeypa
     with monkeypatch.context() as earlier_version:
         earlier_version.setattr("fedbucket.local.run.require_distinct_levels", lambda *_: None)
         parties.run("parent", "run first/federation.toml --out run")
-    parties.run("parent", "run first/federation.toml --out run")
+    models = {path: path.read_bytes() for path in (tmp_path / "parent/run").rglob("*.safetensors")}
+    output = parties.run("parent", "run first/federation.toml --out run")
+    assert "Error" not in output
+    assert models
+    assert {path: path.read_bytes() for path in models} == models
 
 
 def test_a_site_does_not_rely_on_that_refusal(tmp_path, monkeypatch, readings):

@@ -30,7 +30,7 @@ def choose_sparse_factor(task: Task, module: nn.Module, dataset: Dataset[Any], d
 
     def count(_layer: nn.Module, arguments: tuple[Tensor, ...], keywords: dict[str, Tensor]) -> None:
         nonlocal non_zero, total
-        (inputs,) = (*arguments, *keywords.values())
+        inputs = arguments[0] if arguments else keywords["input"]
         non_zero += int(inputs.to_dense().count_nonzero())
         total += inputs.numel()
 

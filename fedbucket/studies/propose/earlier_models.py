@@ -40,7 +40,8 @@ def keep_stored_model(store: Store, settings: FederationSettings, model: bytes) 
         return model
     stored_layout = layout.layout_of(stored)
     if list_added_layers(stored_layout.tensors):
-        weights, stored_weights = layout.load(model), layout.load(stored)
+        weights = layout.load(model)
+        stored_weights = layout.load(stored)
     else:
         weights, stored_weights = strip_scaling(model, stored)
     has_same_base = stored_layout.metadata.get(BASE) == layout.layout_of(model).metadata.get(BASE)

@@ -151,14 +151,11 @@ def fold_target_scaling(model: nn.Module, arrays: Mapping[str, NDArray[Any]]) ->
     hosts = dict(model.named_modules())
     for layer in list_added_layers(arrays, TARGET_SCALING):
         name, _ = split_layer(layer)
-        weight, bias = (arrays.get(name_tensor(name, tensor)) for tensor in ("weight", "bias"))
+        weight = arrays.get(name_tensor(name, "weight"))
+        bias = arrays.get(name_tensor(name, "bias"))
         centre, scale, _ = (arrays[tensor] for tensor in StandardizeTensors.of(layer))
-        if (
-            type(hosts.get(name)) is not nn.Linear
-            or weight is None
-            or bias is None
-            or shares_weights(model, hosts[name])
-        ):
+        is_own_linear = type(hosts.get(name)) is nn.Linear and not shares_weights(model, hosts[name])
+        if not is_own_linear or weight is None or bias is None:
             continue
         if weight.shape[:1] == centre.shape == scale.shape == bias.shape:
             for alias in list_names(model, hosts[name]):
