@@ -19,6 +19,7 @@ OLDEST_READING = 2
 """The `reading_version` of release 0.12.0. Earlier readings are retired."""
 NEWEST_READING = 3
 """The `reading_version` of everything new."""
+_TOP_CODE_READING = 3
 # Settings of 0.12.0's `[file]`, each with the one value that selected no retired reading. That value has no effect.
 _FORMER_SETTINGS = {"labelled_numbers": True, "filler_labels": False, "reading_version": OLDEST_READING}
 
@@ -99,6 +100,11 @@ class FileFormat(Document):
     def reads_by_label(self) -> bool:
         """Whether a labelled cell gets its number from its label alone."""
         return not self.fixed_codes
+
+    @property
+    def reads_top_codes(self) -> bool:
+        """Whether a text such as "90 or older" counts as its limit."""
+        return self.reading_version >= _TOP_CODE_READING
 
     def column(self, name: str) -> FileColumn:
         """Return the declaration of an agreed column, or the defaults."""

@@ -5,18 +5,21 @@ itself does not state.
 """
 
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.formats.normalising import fold_text, level_key, parse_number, tidy_label, tidy_text
 from fedbucket.tables.formats.value_labels import may_mean_no_answer
-from fedbucket.tables.rows.labelled_numbers import counts_as_code, states_amount
+from fedbucket.tables.rows.labelled_numbers import counts_as_code, mentions_amount, states_amount
 from fedbucket.tables.rows.number_labels import NumberLabelReader
+from fedbucket.tables.rows.top_codes import is_top_code
 from fedbucket.tables.schema.lost_codes import LabelsByColumn, name_counted_codes, name_lost_codes, refuse_lost_amounts
 from fedbucket.tables.schema.non_answers import means_no_value
 from fedbucket.tables.schema.proposal import SchemaProposal
@@ -25,6 +28,7 @@ from fedbucket.tables.schema.value_counts import MIN_PERSONS, count_numbers
 from fedbucket.wording import join_first_few, series
 
 _MAX_LISTED = 8
+_BAND = re.compile(r"\d+ ?(?:-|to) ?\d+")
 _IN_FILE = "in the file, or empty its cells"
 _ANSWER_REMEDY = "If one is an answer, write its number without a label, or draft from a codebook with limits."
 
@@ -122,13 +126,15 @@ def _sort_labels(sites: Sites, name: str, column: Numeric, is_private: bool) -> 
 
 
 def name_lost_texts(table: Table, sites: Sites, checked: Sequence[Checked]) -> Iterator[Notice]:
-    """Name the texts among numbers that count as missing, such as "89 or older", if enough rows share them."""
+    """Name the texts among numbers that enough rows share; raises TaskError if one would lose an amount."""
+    yield from _name_top_codes(table, sites)
     parts = []
     for name, column in table.columns.items():
         if not isinstance(column, Numeric) or name not in sites.names:
             continue
         rows_by_text = sum((Counter(site.strays.get(name, {})) for site in checked), _count_nones(sites, name))
         frequent = [text for text, rows in rows_by_text.most_common() if rows >= MIN_PERSONS]
+        _refuse_lost_bands(name, frequent, sites)
         texts = [repr(text) for text in frequent if not may_mean_no_answer(text)]
         if texts:
             parts.append(f"{name!r} has {join_first_few(texts, _MAX_LISTED)}")
@@ -139,6 +145,32 @@ def name_lost_texts(table: Table, sites: Sites, checked: Sequence[Checked]) -> I
             "federation.toml."
         )
         yield Notice("doubtful-column", sentence, remedy=remedy)
+
+
+def _refuse_lost_bands(name: str, lost_texts: Sequence[str], sites: Sites) -> None:
+    """Raise TaskError if a text such as "90-99" would count as missing. Only the extreme rows are written so."""
+    with_digits = [text for text in lost_texts if re.search(r"\d", text) and text not in sites.list_label_texts(name)]
+    bands = [repr(text) for text in with_digits if mentions_amount(text) or _BAND.fullmatch(fold_text(text))]
+    if bands:
+        raise TaskError(
+            f"{join_first_few(sites.labels)}: expected numbers in {name!r}, got {join_first_few(bands, _MAX_LISTED)}, "
+            "which would count as missing and bias the results: write each as a number in the column's unit, or "
+            "leave the column out"
+        )
+
+
+def _name_top_codes(table: Table, sites: Sites) -> Iterator[Notice]:
+    parts = []
+    for name, column in table.columns.items():
+        if not isinstance(column, Numeric) or name not in sites.names:
+            continue
+        rows_by_text = sum(sites.values(name), Counter[str]())
+        frequent = {text for text, rows in rows_by_text.items() if rows >= MIN_PERSONS}
+        top_codes = sorted(filter(is_top_code, frequent.difference(sites.list_label_texts(name))))
+        if top_codes:
+            parts.append(f"{name!r} has {join_first_few(list(map(repr, top_codes)), _MAX_LISTED)}")
+    if parts:
+        yield Notice("data-remark", f"These texts count as the limit that they state: {'; '.join(parts)}.")
 
 
 def _count_nones(sites: Sites, name: str) -> Counter[str]:

@@ -19,6 +19,7 @@ from fedbucket.tables.detect.missing_codes import list_runs_of_nines
 from fedbucket.tables.formats.normalising import is_missing, parse_number
 from fedbucket.tables.formats.raw import RawColumn, Skipped, typed_text
 from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
+from fedbucket.tables.rows.top_codes import is_top_code
 
 _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
 _PROBED_ROWS = 2 * _MAX_DISTINCT  # the first rows of a block, which are inspected to decide on sampling
@@ -172,12 +173,14 @@ class Survey:
         return name in self.label_codes and not self.present(name).keys() <= self.label_codes[name].keys()
 
     def holds_numbers(self, name: str, share: float) -> bool:
-        """Return whether the fraction of a column's non-missing cells that are numbers is at least `share`."""
+        """Return whether at least `share` of a column's non-missing cells are numbers, or top codes among numbers."""
         present = self.present(name)
-        numeric_texts = (text for text in present if not math.isnan(parse_number(text)))
-        numbers = sum(present[text] for text in numeric_texts)
-        required = share * present.total()  # 0 for a column without values, which does not count as numeric
-        return required > 0 and numbers >= required
+        other_texts = {text for text in present if math.isnan(parse_number(text))}
+        if len(other_texts) == len(present):
+            return False
+        other_texts -= set(filter(is_top_code, other_texts - self.label_codes.get(name, {}).keys()))
+        numbers = present.total() - sum(present[text] for text in other_texts)
+        return numbers >= share * present.total()
 
 
 def take_survey(source: Source, names: Sequence[str], files: int = 1) -> Survey:

@@ -201,10 +201,25 @@ class TestFiles:
         assert "9 = 'Refusal'" in error
         assert "--dictionary" in error
 
-    @pytest.mark.parametrize(("text", "first"), [("89 or older", 18), ("None", 1)])
+    @pytest.mark.parametrize(("text", "first"), [("89 or older", 18), ("too high", 18), ("None", 1)])
     @pytest.mark.parametrize("options", ["--target y", "--target x"])
     def test_a_frequent_text_among_numbers_is_named(self, drafts, text, first, options):
         assert f"'x' has {text!r}" in drafts.from_files([*map(str, range(first, first + 39)), text], options=options)
+
+    @pytest.mark.parametrize("top_coded_rows", [1, 30])
+    @pytest.mark.parametrize("options", ["--target y", "--target x"])
+    def test_a_top_coded_column_is_numeric(self, drafts, top_coded_rows, options):
+        output = drafts.from_files([*map(str, range(50, 90)), *["90 or older"] * top_coded_rows], options=options)
+        assert drafts.column["kind"] == "numeric"
+        assert "count as missing" not in output
+
+    def test_a_few_counts_with_a_top_code_stay_levels(self, drafts):
+        drafts.from_files(["0", "1", "2", "3+"])
+        assert drafts.column["levels"] == ["0", "1", "2", "3+"]
+
+    @pytest.mark.parametrize("text", ["90-99", "under 6 months", "1 million or more"])
+    def test_a_frequent_unreadable_amount_stops_the_draft(self, drafts, text):
+        assert repr(text) in drafts.from_files([*map(str, range(50, 90)), text], status=1)
 
     def test_a_rare_text_is_not(self, drafts):
         assert "Smith" not in drafts.from_files([*map(str, list(range(18, 88)) * 2), "89, see Smith"])
