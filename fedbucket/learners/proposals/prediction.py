@@ -11,13 +11,13 @@ from typing import Any, ClassVar, Self
 
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.proposals.defaults import ADDITIONS
+from fedbucket.learners.proposals.link_choice import choose_link
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction_notices import (
     explain_target,
+    note_log_link,
     warn_of_inputs,
-    warn_of_negative_amounts,
     warn_of_outliers,
-    warn_of_unknown_skew,
 )
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
@@ -51,7 +51,7 @@ class PredictionRequest(ModelRequest):
             columns and levels for the default.
         pairs: whether the default model has pairwise interactions. With None, the number of rows and the noise decide.
         site_effects: whether the default model has an effect per site. None means True.
-        link: "log" or "identity". With None, the link is chosen from the target's values, or taken from the schema.
+        link: "log" or "identity". With None, the link is chosen from the target's values or limits.
         exposure_column: the column to which predictions are proportional. It implies the log link.
         inputs: the only columns to take from files; None for all suitable ones.
         categories: inputs to read as categories, even if their values are numbers or have very many distinct values.
@@ -134,7 +134,7 @@ class PredictionRequest(ModelRequest):
             proposal = _keep_exposure(proposal, content, sites, exposure)
         link_notes = []
         if not proposal.table.classes:
-            link_notes = self._propose_link(content, sites)
+            link_notes = self._propose_link(content, sites, scope)
         proposal = replace(proposal, table=self._complete_table(content, proposal.table, scope))
         link_notes += warn_of_outliers(proposal.table, sites, scope)
         # No choice of the task would repair codes that differ between the files.
@@ -170,29 +170,34 @@ class PredictionRequest(ModelRequest):
         content["never_negative"] = proposal.table.never_negative
         if not MODELS[content["model"]].uses_sums:
             _add_placeholder_ranges(content)
-        table = self._complete_table(content, proposal.table, scope)
         notices = proposal.notices
-        if table.model == DEFAULT_MODEL and not table.classes and not table.has_log_link and self.link is None:
-            notices = (*notices, warn_of_unknown_skew(target))
-        return replace(proposal, table=table, notices=notices)
+        if scope.is_private and self._leaves_link_open(content):
+            entry = dictionary.entries[target]
+            content["link"] = choose_link(target, entry.minimum, entry.maximum)
+            if content["link"] == "log":
+                notices = (*notices, note_log_link(target, "is never negative"))
+        return replace(proposal, table=self._complete_table(content, proposal.table, scope), notices=notices)
 
-    def _propose_link(self, content: dict[str, Any], sites: Sites) -> list[Notice]:
+    def _leaves_link_open(self, content: Mapping[str, Any]) -> bool:
+        """Return whether a table's content needs a link, and no option has chosen it."""
+        return has_link(content) and not self.link and not self.exposure_column
+
+    def _propose_link(self, content: dict[str, Any], sites: Sites, scope: Scope) -> list[Notice]:
         """Set `never_negative` and the link from a numeric target's values, and return a note on a chosen link."""
         target = content["target"]
         by_site = count_numbers(sites, target)  # for each site, the number of rows with each value
-        may_choose = not self.link and not self.exposure_column and content["model"] == DEFAULT_MODEL
-        if may_choose and is_amount_with_refunds(by_site):  # it would suit the log link, but for a few negative values
-            return [warn_of_negative_amounts(target)]
         minima = [min(values) for values in by_site if values]
-        if not minima or min(minima) < 0:
-            return []
-        content["never_negative"] = True
-        reason = explain_log_link(by_site)  # such as "is skewed"; None if the log link does not suit the target
-        if reason is None or not may_choose:
+        reason = None
+        if minima and min(minima) >= 0:
+            content["never_negative"] = True
+            shape = explain_log_link(by_site)  # such as "is skewed"; None if the log link does not suit the target
+            reason = shape and f"is never negative and {shape}"
+        elif is_amount_with_refunds(by_site, is_private=scope.is_private):
+            reason = "is an amount whose few negative values count as 0"
+        if reason is None or not self._leaves_link_open(content):
             return []
         content["link"] = "log"
-        sentence = f"{target!r} is never negative and {reason}, so effects multiply (log link)."
-        return [Notice("proposed-target", sentence, remedy="For effects that add up, pass --link identity.")]
+        return [note_log_link(target, reason)]
 
     def _check_model(self, scope: Scope) -> None:
         """Raise RequestError if the requested model is unknown, or lacks the requested differential privacy."""
@@ -236,6 +241,11 @@ class PredictionRequest(ModelRequest):
         table = build_table(with_current_table(content, scope.is_private), field_by_setting)
         kind_named(table.model).refuse_too_wide(table)
         return table
+
+
+def has_link(content: Mapping[str, Any]) -> bool:
+    """Return whether a table's content describes the default model of a number, which alone can have the log link."""
+    return content.get("model") == DEFAULT_MODEL and content.get("task") == "regression"
 
 
 def _find_name(sites: Sites, field: str, name: str) -> str:

@@ -44,24 +44,10 @@ def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
         yield Notice("proposed-target", f"The event is {event!r}, the rarer class of {target!r}.", remedy=remedy)
 
 
-def warn_of_negative_amounts(target: str) -> Notice:
-    """Return the warning that the log link is not used because the target has a few negative values."""
-    return Notice(
-        "doubtful-column",
-        f"{target!r} looks like an amount, but has a few negative values, so it gets no log link.",
-        "Predictions can then be negative, and with differential privacy their total can be far too low.",
-        "To count negative values as 0, pass --link log.",
-    )
-
-
-def warn_of_unknown_skew(target: str) -> Notice:
-    """Return the warning that a draft from a data dictionary has no log link, although its target may need one."""
-    return Notice(
-        "doubtful-column",
-        f"A dictionary does not show whether {target!r} is skewed, so effects add up.",
-        "The predicted total of a count, a cost or a duration can then be too low.",
-        "For such a target, pass --link log. For any other, --link identity ends this warning.",
-    )
+def note_log_link(target: str, reason: str) -> Notice:
+    """Return the note that the log link was chosen. `reason` follows the target's name."""
+    remedy = "For effects that add up, pass --link identity."
+    return Notice("proposed-target", f"{target!r} {reason}, so effects multiply (log link).", remedy=remedy)
 
 
 def warn_of_outliers(table: Table, sites: Sites, scope: Scope) -> Iterator[Notice]:

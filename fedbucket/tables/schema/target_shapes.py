@@ -33,6 +33,7 @@ _RARE_EVENT = 1 / 3  # of two classes, a class with less than this share of the 
 _SKEWNESS_THRESHOLD = 1.0  # a greater skewness suggests the log link; an exponential distribution has 2
 _VARIATION_THRESHOLD = 0.6  # standard deviation over mean; below it, multiplicative and additive effects hardly differ
 _REFUND_SHARE = 0.05  # negative amounts may make up this share of the rows, and of the positive total
+_PRIVATE_REFUND_SHARE = 0.15  # with DP, counting refunds as 0 distorts the total less than the identity link does
 # An amount above this multiple of the mean positive amount is an outlier. With DP, amounts are clipped far below that,
 # because the noise grows with the clipping bound.
 _OUTLIER_FACTOR = 50
@@ -117,15 +118,16 @@ def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
     return None
 
 
-def is_amount_with_refunds(by_site: Sequence[Counter[float]]) -> bool:
+def is_amount_with_refunds(by_site: Sequence[Counter[float]], *, is_private: bool) -> bool:
     """Return whether a target suits the log link, except for a few negative values that hardly change its total."""
     pooled = sum(by_site, Counter[float]())
+    largest_share = _PRIVATE_REFUND_SHARE if is_private else _REFUND_SHARE
     negative = Counter({value: rows for value, rows in pooled.items() if value < 0})
-    if not 0 < negative.total() <= _REFUND_SHARE * pooled.total():
+    if not 0 < negative.total() <= largest_share * pooled.total():
         return False
     refunded = -sum(value * rows for value, rows in negative.items())
     paid = sum(value * rows for value, rows in pooled.items() if value > 0)
-    if refunded > _REFUND_SHARE * paid:
+    if refunded > largest_share * paid:
         return False
     without_refunds = []
     for site in by_site:

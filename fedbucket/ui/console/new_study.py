@@ -192,6 +192,8 @@ def _prepare(consortium: _Consortium, source: DraftSource, name: str) -> Prepare
         **_keep_earlier_sizes(source, members, included),
         **_read_other_settings(),
     }
+    if "table.link" not in changes:
+        changes |= form.read_link()
     # Turn secure aggregation off if this study cannot use it. That is unnecessary if the draft marks it as optional,
     # because a conflict then turns it off automatically.
     masked: bool | None = None  # None keeps the default

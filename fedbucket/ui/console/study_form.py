@@ -18,12 +18,13 @@ from werkzeug.datastructures import MultiDict
 
 from fedbucket.learners.kinds import request_named
 from fedbucket.learners.proposals.defaults import ADDITIONS, MECHANISM, TARGET_SETTINGS, choose_unit, propose_privacy
+from fedbucket.learners.proposals.link_choice import derive_link
 from fedbucket.learners.proposals.options import FindModel
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column
 from fedbucket.protocol.errors import RequestError, SettingsError
-from fedbucket.protocol.settings import Category, Table, validate
+from fedbucket.protocol.settings import Category, Numeric, Table, validate
 from fedbucket.protocol.settings.current_methods import with_current_table
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.settings.tables.regression import AUTO
@@ -94,6 +95,10 @@ class StudyForm:
     def _is_private(self) -> bool:
         return self._read("privacy") != "none"
 
+    @property
+    def _was_private(self) -> bool:
+        return bool(self.source.draft.get("privacy", {}).get("mechanism") != "none")
+
     def read_privacy(self) -> dict[str, Any]:
         """Return the `[privacy]` section with the chosen ε. The source's section is kept if it suits the model."""
         if not self._is_private:
@@ -148,6 +153,16 @@ class StudyForm:
         options = readers[self.kind]()
         return request_named(model).from_options(model, options, find_model)
 
+    def read_link(self) -> dict[str, str]:
+        """Return the setting `table.link` by its path; empty if the study has no link, or keeps that of its source."""
+        is_additive = self.kind == "prediction" and self._read("method") in ("", DEFAULT_MODEL)
+        if not is_additive or not isinstance(self.source.schema.columns[self._read_outcome()], Numeric):
+            return {}
+        link = self._read("link")
+        if not link and self._is_private:
+            link = derive_link(self.source.schema, self._read_outcome(), was_private=self._was_private)
+        return {"table.link": link} if link else {}
+
     def list_kept_settings(self) -> dict[str, Any]:
         """Return the settings of an uploaded draft for which the form has no field, by path."""
         schema = self.source.schema
@@ -176,9 +191,8 @@ class StudyForm:
 
         It does not if the form turns DP on or off, or switches between plain survival curves and a regression.
         """
-        was_private = self.source.draft.get("privacy", {}).get("mechanism") != "none"
         has_only_curves = self.kind == "survival" and not self._read_inputs()
-        if self._is_private != was_private:
+        if self._is_private != self._was_private:
             return False
         return has_only_curves == self.source.schema.has_only_curves
 

@@ -136,11 +136,20 @@ class TestColumns:
         assert read_table().person == "record_id"
         assert read_draft()["privacy"]["unit"] == "person"
 
-    def test_only_a_target_without_a_link_gets_the_warning_of_skew(self):
-        assert "--link log" in new("--target visits")
+    def test_a_private_target_that_is_never_negative_gets_the_log_link(self):
+        assert "log link" in new("--target visits")
         assert read_table().never_negative
-        assert "skewed" not in new("--target visits --link log", name="log")
-        assert read_table("log").link == "log"
+        assert read_table().link == "log"
+
+    @pytest.mark.parametrize("option", ["--link identity", "--no-privacy"])
+    def test_an_amount_can_keep_the_identity_link(self, option):
+        new(f"--target visits {option}")
+        assert read_table().link == "identity"
+
+    def test_a_private_target_without_a_lower_limit_needs_a_link(self):
+        Path("open.csv").write_text("name,type\nage,number\ncost,number\n")
+        assert "--link: is missing" in new("--target cost", dictionary="open.csv", status=1)
+        assert not Path("study").exists()
 
 
 class TestCodes:
@@ -226,7 +235,7 @@ class TestEarlierStudies:
     def test_its_outcome_is_the_default_target_and_no_input(self):
         new("", dictionary="pilot/federation.toml")
         assert read_table().target == "died"
-        new("--target smoker", name="other", dictionary="pilot/federation.toml")
+        new("--target smoker --link log", name="other", dictionary="pilot/federation.toml")
         assert read_table("other").inputs == ["visits", "weight"]
 
     def test_ranges_that_came_from_data_are_dropped(self):

@@ -2,6 +2,7 @@
 
 import html
 import io
+import json
 import re
 from types import SimpleNamespace
 
@@ -288,3 +289,15 @@ def test_a_network_from_an_older_one_declares_all_rows(tmp_path):
     with Flask(__name__).test_request_context(method="POST"):
         sizes = _keep_earlier_sizes(source, read_members(grove.bucket, "grove"), ["alder"])
     assert sizes == {"client.alder.examples": 400}
+
+
+def test_a_private_model_of_a_number_gets_its_link_from_the_limits_or_the_form(hospitals, coordinator):
+    months = {"kind": "prediction", "target": MONTHS, "inputs": [AGE, KIDNEY]}
+    assert propose(hospitals, coordinator, **months).table.link == "log"
+    assert propose(hospitals, coordinator, **months, link="identity").table.link == "identity"
+
+    draft = tomlkit.parse(DRAFT).unwrap()
+    del draft["table"]["columns"]["months"]["range"]
+    refusal = check(coordinator, **months, draft=json.dumps(draft))
+    assert refusal.status_code == 422
+    assert "Link: is missing" in text(refusal)

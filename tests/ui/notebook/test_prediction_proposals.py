@@ -38,8 +38,8 @@ def propose(y, columns=None, **options):
         (COSTS, {}, "log", True),
         (HEIGHTS * np.tile([1, 4], 300), {}, "log", True),  # one site's values are four times as large as the other's
         (HEIGHTS, {}, "identity", True),
-        (COSTS - 5, {}, "identity", False),  # some values are negative
-        (COSTS - 5, {"link": "log"}, "log", False),
+        (COSTS - 12, {}, "identity", False),  # many values are negative
+        (COSTS - 12, {"link": "log"}, "log", False),
         (COSTS, {"link": "identity"}, "identity", True),
         (COSTS, {"model": "trees", "privacy": False}, "identity", True),
         (COSTS, {"model": "glm", "privacy": False}, "identity", False),  # a GLM uses neither setting
@@ -196,19 +196,21 @@ def test_a_calendar_year_as_an_input_gets_a_warning(first, is_warned):
 
 
 @pytest.mark.parametrize(
-    ("y", "options", "is_warned"),
+    ("y", "options", "link"),
     [
-        (np.append(COSTS, [-5, -20]), {}, True),
-        (np.append(COSTS, [-5, -20]), {"link": "identity"}, False),
-        (np.append(COSTS, [-5, -9000]), {}, False),  # the refunds are a large part of the total
-        (np.append(HEIGHTS, [-5, -20]), {}, False),  # the values are not skewed
-        (COSTS - 20, {}, False),  # about half of the values are negative
+        (np.append(COSTS, [-5, -20]), {}, "log"),
+        (np.append(COSTS, [-5, -20]), {"link": "identity"}, "identity"),
+        (np.append(COSTS, [-5, -0.1 * COSTS.sum()]), {}, "log"),
+        (np.append(COSTS, [-5, -0.1 * COSTS.sum()]), {"privacy": False}, "identity"),  # an exact total needs no link
+        (np.append(COSTS, [-5, -0.3 * COSTS.sum()]), {}, "identity"),
+        (np.append(HEIGHTS, [-5, -20]), {}, "identity"),  # the values are not skewed
+        (COSTS - 20, {}, "identity"),  # about half of the values are negative
     ],
 )
-def test_an_amount_with_a_few_refunds_names_the_log_link(y, options, is_warned):
-    _, notices = propose(y, **options)
-    has_warning = "pass link='log'" in notices
-    assert has_warning == is_warned
+def test_an_amount_with_a_few_refunds_gets_the_log_link(y, options, link):
+    table, notices = propose(y, **options)
+    assert table.link == link
+    assert ("negative values count as 0" in notices) == (link == "log")
 
 
 @pytest.mark.parametrize(("y", "options"), [(COSTS, {"model": "trees", "privacy": False}), (["a", "b", "c"] * 200, {})])
