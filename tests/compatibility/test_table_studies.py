@@ -177,7 +177,7 @@ def without_adjusted_counts(earlier, current):
 def without_extended_intervals(earlier, current):
     """Return `earlier` without the intervals of its private means, after asserting that the current ones contain them.
 
-    The current version extends such an interval towards a long tail.
+    The current version extends such an interval towards a long tail, and calls a mean of clipped values so.
     """
     if not earlier.get("baseline") or not earlier["error"]:
         return earlier
@@ -186,9 +186,11 @@ def without_extended_intervals(earlier, current):
         if not earlier.get(field):
             continue
         for line, current_line in zip(earlier[field]["lines"], current[field]["lines"], strict=True):
-            if line["statistic"] != "mean" or "cells" not in line:
+            if line["statistic"] != "mean":
                 continue
-            for cell, extended in zip(line["cells"], current_line["cells"], strict=True):
+            assert current_line["statistic"] in ("mean", "clipped mean")
+            line["statistic"] = current_line["statistic"]
+            for cell, extended in zip(line.get("cells", ()), current_line["cells"], strict=False):
                 if "low" in cell:
                     assert_at_most(extended["low"], cell.pop("low"))
                     assert_at_most(cell.pop("high"), extended["high"])

@@ -21,7 +21,8 @@ from typing import Any
 import numpy as np
 
 from fedbucket.learners.results.intervals import Estimate
-from fedbucket.learners.statistics.baseline_cells import describe_counting
+from fedbucket.learners.statistics.baseline_cells import MEAN, Cell, describe_counting
+from fedbucket.learners.statistics.clipped_means import name_mean
 from fedbucket.learners.statistics.consistency import (
     Count,
     estimate_count,
@@ -134,7 +135,7 @@ def _list_lines(
 
     for name, column in study.table.columns.items():
         if not isinstance(column, Category):
-            lines += _describe_numbers(name, isinstance(column, Date), all_groups)
+            lines += _describe_numbers(_get_counted_table(study), name, all_groups)
         if name == by:  # its counts are the group sizes, which the first line shows
             continue
         counts = []  # by part, level and group
@@ -166,7 +167,7 @@ def _read_groups(study: Counting, state: State, overall: Histograms) -> dict[str
         if indices:
             groups[name] = _Group(
                 histograms=learner.histograms(state, indices),
-                numbers=learner.summarise(state, indices),
+                numbers=study.summarise(state, indices),
                 noise=learner.noise_sd(state, indices),
             )
     return groups
@@ -251,17 +252,18 @@ def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str,
     return line
 
 
-def _describe_numbers(name: str, is_date: bool, groups: list[_Group]) -> Iterator[dict[str, Any]]:
+def _describe_numbers(table: Table, name: str, groups: list[_Group]) -> Iterator[dict[str, Any]]:
     """Yield a numeric or date column's lines: its mean, its standard deviation if measured, and its quartiles."""
+    is_date = isinstance(table.columns[name], Date)
     summaries = [group.numbers[name] for group in groups]
-    line = _make_line(name, "mean", [summary.mean for summary in summaries], is_date)
+    line = _make_line(name, MEAN, [summary.mean for summary in summaries], is_date)
     for cell, summary in zip(line["cells"], summaries, strict=True):
         clipped = summary.clipped
         if clipped is not None:
             cell["clipped_low"] = _to_json_value(clipped.low, is_date)
             cell["clipped_high"] = _to_json_value(clipped.high, is_date)
             cell |= _share_fields("outside", clipped.outside)
-    yield line
+    yield line | {"statistic": name_mean(table, name, map(Cell.model_validate, line["cells"]))}
 
     sds = [summary.sd for summary in summaries if summary.sd is not None]
     if sds:  # only a study without noise has standard deviations, and its quartiles are not read from bins

@@ -30,7 +30,10 @@ DIVIDED_PERSONS = (
     "Only the total is a number of persons; to count those who ever have a value, make it an inclusion criterion"
 )
 _REPEATED_PERSONS = "The table counts rows, not persons: a person with several rows is counted several times"
-_LOCATIONS = ("mean", "median", "lower quartile", "upper quartile")
+MEAN = "mean"
+CLIPPED_MEAN = "clipped mean"
+"""The statistic of a mean of values that were cut to limits, and that may differ from the mean by any amount."""
+_LOCATIONS = (MEAN, CLIPPED_MEAN, "median", "lower quartile", "upper quartile")
 _ROUNDS_TO_ONE_ROW = 0.5  # an estimated count of at least this is treated as one row or more
 _NONE_CLIPPED = 1e-9  # a share of clipped values up to this counts as 0
 _ROUNDING_TOLERANCE = 1e-6  # in units of the last digit: floating-point error must not widen a printed interval
@@ -113,6 +116,11 @@ class BaselineLine(Document):
     cells: tuple[Cell, ...]
     withheld: tuple[str | None, ...] = ()
 
+    @property
+    def is_mean(self) -> bool:
+        """Whether the line has means, clipped or not."""
+        return self.statistic in (MEAN, CLIPPED_MEAN)
+
 
 class BaselineTable(Document):
     """A baseline table. Its first line has the size of each group.
@@ -176,6 +184,16 @@ class BaselineTable(Document):
             return text.replace(",", "")
         return text
 
+    def name_statistic(self, line: BaselineLine) -> str:
+        """Return a line's level or statistic. That of a clipped mean states the limits, which all groups share."""
+        if line.statistic != CLIPPED_MEAN:
+            return line.level or line.statistic
+        cell = next((cell for cell in line.cells if cell.clipped_low is not None), None)
+        if cell is None:  # only a group that is not shown had a mean
+            return line.statistic
+        limits = f"{format_end(cell.clipped_low)} and {format_end(cell.clipped_high)}"
+        return f"mean, clipped at {self.ungroup_years(line.column, limits)}"
+
     def has_rows(self, count: Estimate | None) -> bool:
         """Return whether a count of missing or unlisted values is large enough to show its line or group.
 
@@ -193,7 +211,7 @@ class BaselineTable(Document):
         """Return one row per line and group. Dates are left out, because they are not numbers."""
         rows = []
         for line in self.lines:
-            term = line.level or line.statistic
+            term = self.name_statistic(line)
             if line.column:
                 term = f"{line.column}: {term}"
             for group, cell in zip(self.groups, line.cells, strict=True):

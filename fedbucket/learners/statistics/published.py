@@ -4,6 +4,7 @@ The *baseline table* describes the study's population, like the "Table 1" of a p
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from fedbucket.learners.flow_results import read_absences
@@ -11,6 +12,7 @@ from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.counts import describe_counts
 from fedbucket.learners.statistics.estimates import Counting, Histogram, read_histograms
+from fedbucket.learners.statistics.lost_ends import find_lost_ends
 from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.protocol import keys
@@ -44,6 +46,9 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     state = layout.load(model)
     count_noise_sd = StatisticsState(state).noise_sd
     statistics_study = Counting(settings, table, settings.guarantee, error=count_noise_sd)
+    sites = kind.read_site_states(store, round_, state)  # empty without per-site results
+    lost_ends = find_lost_ends(statistics_study.learner, state, filter(None, sites.values()))
+    statistics_study = replace(statistics_study, lost_ends=frozenset(lost_ends))
     baseline = baseline_table(statistics_study, state)
     absences = read_absences(store, settings, kind.plan, round_)
     counted = list_counted(store, settings, round_)
@@ -57,7 +62,7 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     baseline_by_site = None
     site_sizes: dict[str, Estimate | None] = {}
     if kind.table.per_site:
-        baseline_by_site, site_sizes = _read_sites(statistics_study, state, kind.read_site_states(store, round_, state))
+        baseline_by_site, site_sizes = _read_sites(statistics_study, state, sites)
     total = _read_size(baseline, group="all")
     # The row flow reports how many rows were used, and how many were left out for each reason.
     row_flow = kind.describe_rows(store, round_, state, known_counts={"used": total}, used=site_sizes)

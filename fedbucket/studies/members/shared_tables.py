@@ -11,13 +11,16 @@ from fedbucket.protocol.consortium.offers import read_offers, select_offers
 from fedbucket.protocol.consortium.records import Members
 from fedbucket.protocol.errors import RequestError, SettingsError, TaskError
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings import FederationSettings, Numeric, Table
 from fedbucket.protocol.stores import Store, open_store
 from fedbucket.studies.members.membership import find_consortium
+from fedbucket.tables.detect.file_section import toml_value
 from fedbucket.tables.dictionaries.comparison import combine_dictionaries, compare_with_study
 from fedbucket.tables.dictionaries.entries import Dictionary
+from fedbucket.tables.dictionaries.label_conflicts import find_unread_labels
 from fedbucket.tables.dictionaries.publication import read_published_columns
 from fedbucket.tables.dictionaries.reading import read_dictionary
+from fedbucket.tables.formats.normalising import name_key
 from fedbucket.wording import join_first_few
 
 _MAX_LISTED = 8
@@ -113,15 +116,47 @@ def open_dictionary(source: str | Path, table: str | None = None, consortium: st
     return read_dictionary(Path(source).expanduser(), table)
 
 
-def warn_of_dictionaries(store: Store, members: Members, settings: FederationSettings) -> Iterator[Notice]:
-    """Yield the differences between a study's columns and the dictionaries of its members."""
+def check_dictionaries(store: Store, members: Members, settings: FederationSettings) -> Iterator[Notice]:
+    """Yield the differences between a study's columns and the dictionaries of its members.
+
+    Raises:
+        SettingsError: a private study would read a member's labelled values as missing.
+    """
     if settings.table is None or settings.study is None:
         return
     published = read_dictionaries(store, members)
     on_roster = {member: dictionary for member, dictionary in published.items() if member in settings.roster}
     dictionaries = _select_dictionaries(store, members, on_roster, settings.study.table)
+    unread_labels = list(_describe_unread_labels(settings.table, dictionaries)) if settings.uses_dp else []
+    if unread_labels:
+        raise SettingsError(settings.name, unread_labels)
     yield from compare_with_study(settings.table, dictionaries)
     yield from warn_of_unknown_codes([member for member, own in dictionaries.items() if not own.has_codes])
+
+
+def _describe_unread_labels(table: Table, dictionaries: Mapping[str, Dictionary]) -> Iterator[str]:
+    """Yield a problem for each number whose labels the study lacks, with the setting that lists them."""
+    entries = {
+        member: {name_key(name): entry for name, entry in dictionary.entries.items()}
+        for member, dictionary in dictionaries.items()
+    }
+    for name, column in table.columns.items():
+        if not isinstance(column, Numeric):
+            continue
+        labels = dict(column.level_labels)
+        members = []
+        for member, by_key in entries.items():
+            entry = by_key.get(name_key(name))
+            unread = find_unread_labels(name, column, entry.level_labels) if entry else {}
+            if unread:
+                labels |= unread
+                members.append(member)
+        if members:
+            yield (
+                f"table.columns.{name}: lacks labels that are in the dictionary of "
+                f"{join_first_few(members, _MAX_LISTED)}, and a private study reads an unknown label as missing: set "
+                f"`level_labels = {toml_value(labels)}`, or list those that are no answers in `missing_codes`"
+            )
 
 
 def warn_of_unknown_codes(members: Sequence[str]) -> Iterator[Notice]:

@@ -178,7 +178,8 @@ class Survey:
         other_texts = {text for text in present if math.isnan(parse_number(text))}
         if len(other_texts) == len(present):
             return False
-        other_texts -= set(filter(is_top_code, other_texts - self.label_codes.get(name, {}).keys()))
+        labels = self.label_codes.get(name, {})
+        other_texts = {text for text in other_texts if text in labels or not is_top_code(text)}
         numbers = present.total() - sum(present[text] for text in other_texts)
         return numbers >= share * present.total()
 

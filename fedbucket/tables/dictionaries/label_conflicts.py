@@ -1,14 +1,17 @@
 """Compare the labels in a member's dictionary with a study's. No row is read, so the result reveals none."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 
 from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.detect.file_section import column_heading, toml_value
-from fedbucket.tables.formats.normalising import level_key, name_key
+from fedbucket.tables.formats.normalising import level_key, name_key, parse_number
 from fedbucket.tables.formats.value_labels import may_mean_no_answer
+from fedbucket.tables.rows.labelled_numbers import may_be_answer
 from fedbucket.tables.rows.level_labels import LevelIndex
+from fedbucket.tables.rows.number_labels import NumberLabelReader
 from fedbucket.tables.schema.lost_codes import describe_codes
 from fedbucket.wording import join_first_few
 
@@ -49,6 +52,22 @@ def find_erased_values(column: Numeric | Category | Date, own_missing: Sequence[
     own_keys = set(map(level_key, own_missing)) - set(map(level_key, column.missing_codes))
     labels = column.level_labels.items()
     return {code: label for code, label in labels if level_key(code) in own_keys and not may_mean_no_answer(label)}
+
+
+def find_unread_labels(name: str, column: Numeric, own_labels: Mapping[str, str]) -> dict[str, str]:
+    """Return a member's labelled values, such as a scale's ends, that a private study would read as missing."""
+    reader = NumberLabelReader(name, column, FileFormat())
+    limits = column.plausible or column.range
+    listed_numbers = set(map(parse_number, column.level_labels))
+    unread = {}
+    for code, label in own_labels.items():
+        number = parse_number(code)
+        is_possible = limits is None or limits[0] <= number <= limits[1]
+        is_settled = number in listed_numbers or reader.is_declared_missing(code) or reader.is_declared_missing(label)
+        is_value = is_possible and may_be_answer(number, label, limits)
+        if label and is_value and not is_settled and math.isnan(reader.read(label)):
+            unread[code] = label
+    return unread
 
 
 def describe_coding(labels: Mapping[str, str], codes: list[str]) -> str:

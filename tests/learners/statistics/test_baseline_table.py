@@ -2,6 +2,7 @@
 
 import csv
 import io
+import json
 
 import numpy as np
 import pytest
@@ -11,9 +12,10 @@ from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.baseline_cells import BaselineTable
+from fedbucket.learners.statistics.clipped_means import rename_stored_means
 from fedbucket.learners.statistics.estimates import Counting, count_error
-from fedbucket.learners.statistics.presentation import _list_warnings
 from fedbucket.learners.statistics.summaries import BinnedColumn
+from fedbucket.learners.statistics.table_one import TableOne
 from fedbucket.learners.sums.learner import run_in_memory
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.reports.render.downloads import format_csv
@@ -61,7 +63,7 @@ def test_exact_groups_have_their_counts_and_means():
             assert cells(table, "age", statistic)[index]["value"] == pytest.approx(np.nanquantile(age, share), abs=1.5)
 
 
-def test_a_mean_that_is_clipped_in_one_group_gets_a_warning(generator):
+def test_a_mean_that_is_clipped_in_one_group_names_its_limits(generator):
     study = study_of({"dose": {"kind": "numeric", "range": [0, 10]}}, baseline={"by": "y"})
     is_treated = np.arange(40_000) < 2000
     doses = generator.uniform(0, 10, 40_000)
@@ -69,9 +71,33 @@ def test_a_mean_that_is_clipped_in_one_group_gets_a_warning(generator):
     rows = columns_of(dose=doses, y=is_treated)
     state = run_in_memory(study.learner, Split(rows, rows.take(slice(0))), generator.standard_normal)
     table = parse_field(BaselineTable, baseline_table(study, state), "baseline")
-    notices = _list_warnings({}, {"baseline": table}, Names(study.settings))
-    (warning,) = [str(notice) for notice in notices if notice.code == "clipped-values"]
-    assert "% for y: 1." in warning
+    labels = [row.label for row in TableOne(table, Names(study.settings)).tabulate("baseline", "").rows]
+    assert any(label.startswith("Mean, clipped at 0 and 10") for label in labels)
+
+
+def test_a_mean_within_an_agreed_range_is_the_mean():
+    table = tabulate(study_of(RANGED | {"age": {"kind": "numeric", "range": [0, 150]}}, baseline={"by": "y"}))
+    assert cells(table, "age", "mean")[0]["value"] == pytest.approx(np.nanmean(ROWS.values["age"]), abs=5)
+
+
+def test_a_mean_that_may_hide_an_outlier_names_its_limits_in_every_form(generator):
+    study = study_of({"hours": NUMERIC}, baseline={})
+    hours = generator.lognormal(0.8, 0.7, 5400)
+    hours[0] = 60_000
+    rows = columns_of(hours=hours, y=np.arange(5400) % 2)
+    state = run_in_memory(study.learner, Split(rows, rows.take(slice(0))), generator.standard_normal)
+    content = baseline_table(study, state)
+    (cell,) = cells(content, "hours", "clipped mean")
+    assert cell["low"] < hours.clip(cell["clipped_low"], cell["clipped_high"]).mean() < cell["high"]
+
+    table = parse_field(BaselineTable, content, "baseline")
+    name = f"ean, clipped at {cell['clipped_low']:g} and {cell['clipped_high']:g}"
+    assert any(name in row.label for row in TableOne(table, Names(study.settings)).tabulate("baseline", "").rows)
+    assert f"hours: m{name}" in format_csv(table.to_estimates())
+    assert "hours,clipped mean," in format_csv(table.to_data("baseline"))
+
+    as_stored_before = parse_field(BaselineTable, json.loads(json.dumps(content).replace("clipped mean", "mean")), "")
+    assert rename_stored_means(as_stored_before, study.table) == table
 
 
 def skewed_rows(count, generator):
@@ -119,7 +145,7 @@ def test_misplaced_bins_withhold_mean_and_upper_quartile(edges):
 def test_a_mean_names_its_range_and_the_share_outside_it():
     inputs = RANGED | {"age": {"kind": "numeric", "range": [20, 50]}}
     ages = ROWS.values["age"]
-    (cell,) = cells(tabulate(study_of(inputs, baseline={}, method=2)), "age", "mean")
+    (cell,) = cells(tabulate(study_of(inputs, baseline={}, method=2)), "age", "clipped mean")
     assert (cell["clipped_low"], cell["clipped_high"]) == pytest.approx((20, 50))
     clipped_mean = np.nanmean(ages.clip(20, 50))
     assert cell["value"] == pytest.approx(clipped_mean, abs=3 * cell["noise"])

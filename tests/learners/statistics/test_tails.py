@@ -92,7 +92,7 @@ def test_a_lopsided_interval_is_printed_by_its_ends(sites):
         assert high - value > 2 * (value - low)
     assert margin == ""
     assert height.cells[-1].startswith("±")
-    assert any("far outliers" in note for note in table.notes)
+    assert cost.label.startswith("Mean, clipped at ")
 
 
 def test_the_benchmark_tells_shapes_apart():
