@@ -13,7 +13,6 @@ from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.protocol.errors import RequestError
-from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.formats.normalising import match_name
@@ -222,19 +221,6 @@ class ModelRequest:
             examples: the number of rows that each client declares.
             changed: the paths of the settings that the user has set.
         """
-
-    @classmethod
-    def drop_unaffordable(
-        cls, settings: FederationSettings, drafted: Mapping[str, Any], event_rate: float | None
-    ) -> tuple[Table, Notice] | None:
-        """Drop an optional default, such as site effects, if these sites and this budget give too much noise for it.
-
-        Returns the changed table and a notice that explains the change. Returns None if nothing needs to be dropped.
-
-        Args:
-            drafted: the unvalidated `[table]`, which shows whether a setting is a default or the user's choice.
-        """
-        return None
 
     @classmethod
     def needs_all_clients(cls, content: Mapping[str, Any]) -> bool:

@@ -122,6 +122,8 @@ class Design:
         terms += [(Factor(SITE, index),) for index in range(1, len(self.sites))]
         if len(terms) > MAX_TERMS:
             remedy = "move columns to `ignore`, or merge levels"
+            if self.sites:
+                remedy += f". The intercepts of the {len(self.sites)} sites count too, unless site effects are off"
             raise SettingsError("table.columns", [f"expected at most {MAX_TERMS} terms, got {len(terms)}: {remedy}"])
         return terms
 

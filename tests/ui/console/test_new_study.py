@@ -160,11 +160,12 @@ def test_preview_shows_the_forecast_and_the_review(coordinator):
     assert "Leaves us Sums with noise" in page
 
 
-def test_regression_adjusts_for_site_if_affordable(coordinator):
-    """With DP and an event rate of 2 %, "auto" leaves out the site effects. Without DP, it includes them."""
+def test_regression_adjusts_for_site_despite_much_noise(coordinator):
     form = coordinator.browser.get(f"{coordinator.guard.prefix}/new?source=pilot").text
     assert re.search(r'name="site_effects"[^>]*value="auto"[^>]*checked', form)
-    assert "not adjusted for site" in text(check(coordinator, **ODDS, event_rate="2", site_effects="auto"))
+    noisy = text(check(coordinator, **ODDS, event_rate="2", site_effects="auto"))
+    assert "Site effects make each site's size" in noisy
+    assert "likely to be withheld" in noisy
     assert "reveals each site's size" in text(check(coordinator, **ODDS, privacy="none", site_effects="auto"))
     assert "own estimate" in text(check(coordinator, **ODDS, main=KIDNEY, privacy="none", per_site="yes"))
 

@@ -60,7 +60,7 @@ OPTIONS = (
     Option(
         "--site-effects/--no-site-effects",
         "site_effects",
-        "Adjust for site, which reveals each site's means.  [default: on, where possible]",
+        "Adjust for site, which reveals each site's means.  [default: on]",
         type=bool,
     ),
     Option(

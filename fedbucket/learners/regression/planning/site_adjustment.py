@@ -1,7 +1,6 @@
-"""Decide whether a new regression can keep its default site effects, which give each site its own intercept.
+"""Find the inputs of a new regression that are collinear with its site effects, which give each site an intercept.
 
-They are dropped if an input would be collinear with them, or if they cause too many terms or too much noise. A term is
-*aliased* if it is constant, or a linear combination of other terms.
+A term is *aliased* if it is constant, or a linear combination of other terms.
 """
 
 from collections import Counter
@@ -12,12 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.learners.prediction.coefficients import format_first_names
-from fedbucket.learners.regression.design import MAX_TERMS, Design
+from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.families import response_of
-from fedbucket.learners.regression.planning.forecast import forecast_regression
-from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State
 from fedbucket.tables.blocks.streaming import StoredRows
 from fedbucket.tables.rows.columns import Columns
@@ -131,28 +128,11 @@ def warn_of_inseparable(inputs: Sequence[str], is_adjusted: bool) -> Notice:
     """Return the warning about inputs that are collinear with site.
 
     Args:
-        is_adjusted: whether the model adjusts for site nevertheless.
+        is_adjusted: whether the model adjusts for site.
     """
     names = format_first_names([repr(name) for name in inputs])
     cause = f"{names} cannot be separated from site, as when an input is constant within sites."
     if is_adjusted:
         return Notice("withheld", cause, "Such terms will have no estimate.")
     detail = f"{cause} Such terms will have no interval or p value."
-    return Notice("site-confounding", _UNADJUSTED, detail, "To adjust for site, choose other inputs.")
-
-
-def find_obstacle(settings: FederationSettings, event_rate: float | None) -> Notice | None:
-    """Return why a study should drop its site effects; None if it can keep them, or has none."""
-    table = settings.table
-    if table is None or not table.regression.site_effects:
-        return None
-    try:
-        _ = Design(table).terms  # raises SettingsError if there are too many terms
-    except SettingsError:
-        cause = f"With an intercept per site, it would have more than {MAX_TERMS} terms."
-        return Notice("site-confounding", _UNADJUSTED, cause, "Choose fewer inputs.")
-    if any(notice.code == "excess-noise" for notice in forecast_regression(settings, event_rate).notices):
-        cause = "With an intercept per site, its intervals would probably be withheld."
-        remedy = 'Choose fewer inputs or a larger ε. If the study will have more rows, set site_effects = "auto".'
-        return Notice("site-confounding", _UNADJUSTED, cause, remedy)
-    return None
+    return Notice("site-confounding", _UNADJUSTED, detail, "To adjust for site, leave out --no-site-effects.")
