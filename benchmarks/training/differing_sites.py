@@ -8,6 +8,7 @@ Each run is a default `fedbucket.simulate`. Scores are unweighted means over the
 "outcomes" counts the jobs that each model wins, ties and loses against the local-only models.
 """
 
+import re
 import time
 import warnings
 from collections import defaultdict
@@ -65,8 +66,8 @@ def run_once(job: DifferingJob, seed: int) -> dict[str, float]:
         warnings.catch_warnings(action="ignore", category=fedbucket.StudyWarning),
     ):
         run = fedbucket.simulate(initial, job.train, job.loss, test=job.test, quiet=True)
-    if any("ran out of time" in notice["sentence"] for notice in run.summary.get("notices", [])):
-        raise click.ClickException("a model ran out of time, which makes the comparison unfair: use an idle machine")
+    if any(re.search("limit of work|out of time", notice["sentence"]) for notice in run.summary.get("notices", [])):
+        raise click.ClickException("a model reached its limit of work, which makes the comparison unfair")
     _, *alone_seconds = rival_seconds  # the pooled model is trained first
 
     scores = defaultdict(list)

@@ -42,8 +42,8 @@ def measure(job: AlikeJob, site_count: int) -> dict[str, Any]:
         summary = fedbucket.simulate(job.build(), sites, job.loss, test=test, epsilon=4, quiet=True).summary
 
     sentences = [notice["sentence"] for notice in summary.get("notices", [])]
-    if any("ran out of time" in sentence and "site-" in sentence for sentence in sentences):
-        raise click.ClickException("a site ran out of time, which makes the comparison unfair: use an idle machine")
+    if any("limit of work" in sentence and "site-" in sentence for sentence in sentences):
+        raise click.ClickException("a site reached its limit of work, which makes the comparison unfair")
     alone = [scores[job.metric] for scores in summary["metrics"]["alone"].values()]
     return {
         "metric": job.metric,

@@ -25,6 +25,7 @@ from torch.utils.data import Subset, TensorDataset
 from benchmarks.printing import publish
 from benchmarks.training.small_jobs import JOBS, Job
 from fedbucket.learners.neural.baselines.rivals import train_rival
+from fedbucket.learners.neural.baselines.work import Allowance
 from fedbucket.learners.neural.metrics.measures import score_measures
 from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.results.scores import gains
@@ -121,8 +122,8 @@ def _measure_coverage(job: Job, rows: int, runs: int) -> dict[str, str]:
     task = task_of({"model": job.build, "data": lambda *_: None, "loss": job.loss}, version="")
     training = TensorDataset(*job.train)
     population = TensorDataset(*job.test)
-    pooled, _ = train_rival(task, training, _RIVAL_SECONDS, time.monotonic)
-    alone, _ = train_rival(task, Subset(training, range(_SMALL_SITE)), _RIVAL_SECONDS, time.monotonic)
+    pooled, _ = train_rival(task, training, Allowance(_RIVAL_SECONDS))
+    alone, _ = train_rival(task, Subset(training, range(_SMALL_SITE)), Allowance(_RIVAL_SECONDS))
     true_gains = gains(score_measures(task, pooled, population), score_measures(task, alone, population))
 
     covered = defaultdict(list)

@@ -1,8 +1,8 @@
 """Compare a run's final model with baselines, on the test set and on each client's held-out rows.
 
-The constant baseline is always scored. The local-only and pooled models are trained until they converge or their time
-is up, unless local.toml turns them off. The scores are stored in comparison.json, so that a finished run does not
-recompute them.
+The constant baseline is always scored. The local-only and pooled models are trained until they converge or reach
+their limit of work, unless local.toml turns them off. The scores are stored in comparison.json, so that a finished run
+does not recompute them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,6 +22,8 @@ from fedbucket.protocol.records import Metrics
 from fedbucket.reports.runs.folder import RunFolder
 
 _BASELINE_STAGE = "local-only and pooled baselines"
+# The least work, in nominal seconds, for the pooled model, for all local-only models, and for all personalised ones.
+_MIN_SECONDS = 60
 _POOLED = ""  # stands for the pooled model among client ids; no client has an empty id
 _TEST_SET = ""  # the name of the common test set; the other evaluation sets are named after their clients
 
@@ -47,7 +49,7 @@ class Comparison(Document):
             a cross-validation between those trees and an additive model. Only table studies have them.
         pooled_boosting: the scores of boosted trees fitted on all clients' rows. Only table studies have them.
         initial: the scores of the model before training, if it is pretrained.
-        unfinished: the clients whose baselines ran out of time, with "" for the pooled model.
+        unfinished: the clients whose baselines reached their limit of work, with "" for the pooled model.
         failures: by the same names, the reason why a baseline could not be trained.
     """
 
@@ -78,14 +80,13 @@ NOTHING = Comparison(constant={}, federated={}, pooled={}, alone={})  # a compar
 
 
 def compare(
-    run: RunFolder, pool: Executor, roster: Sequence[str], last: int, baselines: float | None, show: Progress
+    run: RunFolder, pool: Executor, roster: Sequence[str], last: int, baselines: bool, show: Progress
 ) -> Comparison:
     """Return the scores of the final model and of the baselines.
 
     Args:
         last: the number of the final model.
-        baselines: the seconds for training the pooled and the single-site baselines; None trains no baseline.
-            Boosted trees and personalised models take additional time.
+        baselines: whether to train the pooled, the local-only and the personalised models.
 
     Raises:
         RunStopped: a model could not be evaluated.
@@ -93,7 +94,7 @@ def compare(
     if run.comparison.exists():
         stored = Comparison.from_bytes(run.comparison.read_bytes(), str(run.comparison))
         was_scored_without_baselines = bool(stored.federated) and not stored.alone
-        must_add_baselines = baselines is not None and was_scored_without_baselines
+        must_add_baselines = baselines and was_scored_without_baselines
         if not must_add_baselines:
             return stored
     # A job is named after the method of `LocalSites` that a worker calls.
@@ -103,10 +104,10 @@ def compare(
     constant = value_of(constant_job)
     initial = _score_if_pretrained(pool, constant) if federated_scores else {}
     comparison = Comparison(constant=constant, federated=dict(federated_scores), pooled={}, alone={}, initial=initial)
-    if baselines is not None and federated_scores:  # without those scores, there is nothing to compare with
+    if baselines and federated_scores:  # without those scores, there is nothing to compare with
         pooled_boosting_job = pool.submit("pooled_boosting")
-        rivals = _train_baselines(pool, roster, show, seconds=baselines)
-        own_models, personalized = _fit_own_models(pool, roster, last, show, seconds=baselines)
+        rivals = _train_baselines(pool, roster, show)
+        own_models, personalized = _fit_own_models(pool, roster, last, show)
         comparison = Comparison(
             constant=comparison.constant,
             federated=comparison.federated,
@@ -134,11 +135,11 @@ def _score_if_pretrained(pool: Executor, constant: ScoresBySet) -> dict[str, Sco
     return dict(by_set) if looks_pretrained else {}
 
 
-def _train_baselines(pool: Executor, roster: Sequence[str], progress: Progress, seconds: float) -> dict[str, Rival]:
+def _train_baselines(pool: Executor, roster: Sequence[str], progress: Progress) -> dict[str, Rival]:
     """Train the baselines, and return them by client (`_POOLED` for the pooled model)."""
-    seconds_per_client = seconds / 2 / len(roster)  # half of the time; the pooled model gets the other half
+    seconds_per_client = _MIN_SECONDS / len(roster)
     progress.step(_BASELINE_STAGE, 0, len(roster) + 1)  # a simulator trains each model as soon as it is submitted
-    jobs = {pool.submit("rival", list(roster), seconds / 2): _POOLED}  # first, because it takes longest
+    jobs = {pool.submit("rival", list(roster), _MIN_SECONDS): _POOLED}  # first, because it takes longest
     jobs |= {pool.submit("rival", [client], seconds_per_client): client for client in roster}
     scores = {}
     pending = set(jobs)
@@ -152,10 +153,10 @@ def _train_baselines(pool: Executor, roster: Sequence[str], progress: Progress, 
 
 
 def _fit_own_models(
-    pool: Executor, roster: Sequence[str], final_round: int, progress: Progress, seconds: float
+    pool: Executor, roster: Sequence[str], final_round: int, progress: Progress
 ) -> tuple[dict[str, OwnScores], dict[str, dict[str, Scores]]]:
     """Return each client's scores for `Comparison.own` and for `Comparison.personalized`."""
-    seconds_per_client = seconds / 2 / len(roster)  # the time that `_train_baselines` gives a local-only model
+    seconds_per_client = _MIN_SECONDS / len(roster)
     jobs = {client: pool.submit("own_models", client, final_round, seconds_per_client) for client in roster}
     own_models = {}
     personalized = {}

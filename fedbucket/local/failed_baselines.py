@@ -4,7 +4,7 @@ from fedbucket.learners.results.baseline_checks import (
     describe_failure,
     name_local_models,
     warn_of_failure,
-    warn_of_time_limit,
+    warn_of_work_limit,
 )
 from fedbucket.learners.results.scores import ScoresBySet, combine_scores
 from fedbucket.local.comparison import Comparison
@@ -32,7 +32,7 @@ def withhold_failed_baselines(comparison: Comparison, *, judges_scores: bool) ->
             notices.append(warn_of_failure(_name_baselines([name]), reason))
     unfinished = [name for name in comparison.unfinished if name in kept]
     if unfinished:
-        notices.append(warn_of_time_limit(_name_baselines(unfinished)))
+        notices.append(warn_of_work_limit(_name_baselines(unfinished)))
     pooled = kept.pop(_POOLED, {})
     return comparison.model_copy(update={"pooled": pooled, "alone": kept}), notices
 

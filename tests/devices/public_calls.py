@@ -34,12 +34,6 @@ METHODS = {"fedavg": FEDAVG, "one-step": ONE_STEP, "private": PRIVATE}
 UNVERIFIED = re.compile("it is not verified|The guarantee assumes")
 
 
-@pytest.fixture(autouse=True)
-def _unhurried_baselines(monkeypatch):
-    """A time limit would cut a baseline's tuning short only on the slower device, which then picks another rate."""
-    monkeypatch.setattr("fedbucket.local.results._MIN_BASELINE_SECONDS", 10**6)
-
-
 class Problem(NamedTuple):
     model: nn.Module
     data: tuple

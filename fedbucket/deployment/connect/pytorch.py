@@ -225,7 +225,7 @@ def plan_local_only(examples: Any, initial: bytes, settings: FederationSettings,
 
     if not isinstance(seconds, Real) or not float(seconds) > 0:
         raise TaskError(f"client.evaluate(): expected a positive number as `seconds`, got {seconds!r}")
-    return LocalOnly(examples, initial, settings, float(seconds), time.monotonic)
+    return LocalOnly(examples, initial, settings, float(seconds))
 
 
 def load_module(module: Any, content: bytes) -> Any:

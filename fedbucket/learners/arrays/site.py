@@ -4,7 +4,6 @@ Only the task's own code sees the rows. The global model therefore cannot be com
 constant prediction.
 """
 
-import logging
 from collections.abc import Sequence
 from math import inf
 from typing import TYPE_CHECKING, Self
@@ -24,8 +23,6 @@ from fedbucket.protocol.settings import TrainSettings
 
 if TYPE_CHECKING:
     from fedbucket.learners.arrays.kind import ArrayKind
-
-log = logging.getLogger(__name__)
 
 
 class ArraySite(Site[Weights]):
@@ -74,25 +71,20 @@ class ArraySite(Site[Weights]):
     ) -> Weights | None:
         """Train on this site alone for the study's number of rounds, and return the weights.
 
-        If training diverges or runs out of time, the last finite weights are returned. None is returned if `others` are
-        given, because a NumPy task cannot pool rows.
+        None is returned if `others` are given, because a NumPy task cannot pool rows.
+
+        Raises:
+            TaskError: training diverges. Beating its last finite weights would be no gain from joining.
         """
         if others:
             return None
         settings = self.settings
         source = self.source
-        deadline = self.access.clock() + seconds
         weights = self._task.initial_weights(settings.train.seed)
         for round_ in range(settings.rounds):
-            trained = None  # stays None once the time has run out
-            if self.access.clock() < deadline:
-                trained = self._task.train(weights, source, settings, self.id, round_)
-            if trained is None or list_non_finite(trained):
-                log.warning(
-                    "the local-only model of %s stopped after %d of %d rounds", self.id, round_, settings.rounds
-                )
-                break
-            weights = trained
+            weights = self._task.train(weights, source, settings, self.id, round_)
+            if list_non_finite(weights):
+                raise TaskError(f"its weights are not finite after round {round_ + 1} of {settings.rounds}")
         return weights
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Weights]:

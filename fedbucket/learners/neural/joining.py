@@ -1,6 +1,5 @@
 """Measure a script's final model at one site, and compare it with the site's personalised and local-only models."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -8,8 +7,9 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.baselines.convergence import baseline_training_settings
-from fedbucket.learners.neural.baselines.rival_steps import RivalSetup
+from fedbucket.learners.neural.baselines.rival_steps import RivalSetup, choose_batch_size
 from fedbucket.learners.neural.baselines.rivals import train_rival
+from fedbucket.learners.neural.baselines.work import Allowance, limit_steps
 from fedbucket.learners.neural.metrics.all_scores import score_best_constant, score_module
 from fedbucket.learners.neural.metrics.example_loss import with_loss_per_example
 from fedbucket.learners.neural.metrics.held_out import measure_held_out
@@ -17,7 +17,7 @@ from fedbucket.learners.neural.metrics.omissions import collect_omissions
 from fedbucket.learners.neural.personalization.adaptation import OUT_OF_TIME, adapt_module, warn_of_no_personalization
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import add_tied_names, load_into
-from fedbucket.learners.results.baseline_checks import describe_failure, warn_of_failure, warn_of_time_limit
+from fedbucket.learners.results.baseline_checks import describe_failure, warn_of_failure, warn_of_work_limit
 from fedbucket.learners.results.scores import CONSTANT_LOSS, Scores, gains, has_known_direction, warn_of_shape_groups
 from fedbucket.learners.results.site_fit import merge_own_notices, warn_of_better_local_model
 from fedbucket.protocol.errors import TaskError
@@ -27,17 +27,17 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
 _LOCAL_MODEL = "your local-only model"
 _MORE_TIME = "Allow more with `seconds=`."
+_PERSONALIZING_SHARE = 1 / 3  # of the work; it needs fewer trials than a model from the initial weights
 
 
 @dataclass(frozen=True)
 class LocalOnly:
-    """How a site trains its local-only model: on which examples, from which global model 0, and for how long."""
+    """How a site trains its local-only model: on which examples, from which global model 0, and with how much work."""
 
     examples: Any
     initial: bytes
     settings: FederationSettings
     seconds: float
-    clock: Callable[[], float]
 
 
 def evaluate_joining(
@@ -64,17 +64,16 @@ def evaluate_joining(
         return measures, merge_own_notices(notices)
 
     constant = score_best_constant(task, module, held_out, device)
-    deadline = local_only.clock() + local_only.seconds
     personalized, remarks = _score_personalized(task, module, held_out, device, local_only)
     notices += remarks
     del module  # it may have a large base
     if personalized is not None:
         measures |= _name_scores(personalized, "personalized", federated)
 
+    allowance = Allowance((1 - _PERSONALIZING_SHARE) * local_only.seconds)
     setup = RivalSetup(baseline_training_settings(local_only.settings, [client.id]), device, local_only.initial)
-    seconds_left = deadline - local_only.clock()
     try:
-        rival, ran_out_of_time = train_rival(task, local_only.examples, seconds_left, local_only.clock, setup)
+        rival, ran_out_of_time = train_rival(task, local_only.examples, allowance, setup)
         local = score_module(task, rival, held_out, device)
         failure = describe_failure(local, federated, constant)
     except TaskError as error:
@@ -82,7 +81,7 @@ def evaluate_joining(
     if failure is not None:
         return measures, merge_own_notices([*notices, warn_of_failure(_LOCAL_MODEL, failure)])
     if ran_out_of_time:
-        notices.append(warn_of_time_limit(_LOCAL_MODEL, remedy=_MORE_TIME))
+        notices.append(warn_of_work_limit(_LOCAL_MODEL, remedy=_MORE_TIME))
     measures |= _name_scores(local, "local_only", federated)
     measures |= _name_gains(federated, local, "gain")
     if personalized is not None:
@@ -93,16 +92,13 @@ def evaluate_joining(
 def _score_personalized(
     task: Task, module: Module, held_out: Dataset[Any], device: str, plan: LocalOnly
 ) -> tuple[Scores | None, list[Notice]]:
-    """Personalise `module` in place, in at most half of the time."""
-    deadline = plan.clock() + plan.seconds / 2
+    """Personalise `module` in place."""
+    allowance = Allowance(_PERSONALIZING_SHARE * plan.seconds)
+    batch_size = choose_batch_size(plan.settings.train.batch_size)
     try:
+        limit = limit_steps(task, module, plan.examples, device, allowance, batch_size)
         adaptation = adapt_module(
-            task,
-            module,
-            plan.examples,
-            batch_size=plan.settings.train.batch_size,
-            device=device,
-            is_overdue=lambda: plan.clock() > deadline,
+            task, module, plan.examples, batch_size=batch_size, device=device, is_overdue=limit.count_step
         )
         scores = score_module(task, module, held_out, device)
     except TaskError as error:

@@ -85,7 +85,9 @@ def warn_of_failure(baseline: str, reason: str) -> Notice:
     return Notice("withheld", sentence, "It is left out of the comparison, and no gain over it is counted.")
 
 
-def warn_of_time_limit(baselines: str, remedy: str = "") -> Notice:
+def warn_of_work_limit(baselines: str, remedy: str = "") -> Notice:
     """Return the warning that some baselines could be better."""
-    sentence = f"{capitalize_first(baselines)} ran out of time, so the federated model's gain may be overstated."
+    sentence = (
+        f"{capitalize_first(baselines)} reached the limit of work, so the federated model's gain may be overstated."
+    )
     return Notice("not-converged", sentence, remedy=remedy)

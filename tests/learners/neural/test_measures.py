@@ -9,6 +9,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from fedbucket.learners.neural.baselines.rivals import train_rival
+from fedbucket.learners.neural.baselines.work import Allowance
 from fedbucket.learners.neural.metrics.calibration import ClassCounts, is_clearly_off, warn_of_class_counts
 from fedbucket.learners.neural.metrics.held_out import measure_held_out
 from fedbucket.learners.neural.task import task_of
@@ -118,9 +119,9 @@ def test_ignored_labels_do_not_count():
     assert measures["loss"] == pytest.approx(functional.cross_entropy(scores, labels).item())
 
 
-def fit_rival(build, inputs, targets, clock=lambda: 0.0):
+def fit_rival(build, inputs, targets, seconds=60):
     task = task_of({"model": build, "data": print, "loss": nn.MSELoss()}, version="")
-    return train_rival(task, TensorDataset(inputs, targets), 60, clock)
+    return train_rival(task, TensorDataset(inputs, targets), Allowance(seconds))
 
 
 @pytest.mark.lengthy
@@ -139,8 +140,8 @@ def test_a_rival_does_not_learn_noise():
     assert functional.mse_loss(module(rows[200:, 1:]), rows[200:, :1]) < 1.2  # 1.8 after fitting the noise
 
 
-def test_a_rival_reports_its_time_limit():
-    _, ran_out_of_time = fit_rival(lambda: nn.Linear(1, 1), RISKS, RISKS, clock=iter(range(0, 10**6, 100)).__next__)
+def test_a_rival_reports_its_limit_of_work():
+    _, ran_out_of_time = fit_rival(lambda: nn.Linear(1, 1), RISKS, RISKS, seconds=0.001)
     assert ran_out_of_time
 
 

@@ -1,6 +1,5 @@
 """Baselines for a federation: the same model, trained on pooled data or on one site's data."""
 
-from collections.abc import Callable
 from copy import deepcopy
 from statistics import mean
 from typing import Any, cast
@@ -8,7 +7,7 @@ from typing import Any, cast
 from torch.nn import Module
 from torch.utils.data import ConcatDataset, Dataset
 
-from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
+from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.learners.neural.baselines.rival_steps import build_initial_module
 from fedbucket.learners.neural.exact_scales import fit_exact_scales
 from fedbucket.learners.neural.frozen_weights import list_frozen
@@ -29,26 +28,6 @@ _MIN_PROGRESS = 1e-3
 
 ADAM = TrainSettings(optimizer="adam", learning_rate=0.01, batch_size=64)
 """Settings for `train_to_convergence` that suit most small models."""
-
-
-class TimeLimit:
-    """A `Checkpointer` that stops training after `seconds`, and saves nothing."""
-
-    def __init__(self, seconds: float, clock: Callable[[], float]) -> None:
-        self._clock = clock
-        self._deadline = clock() + seconds
-        self.is_over = False
-
-    def with_identity(self, **_: object) -> Checkpointer:
-        return self
-
-    def latest(self) -> None:
-        return None
-
-    def step_done(self, _: Callable[[], Checkpoint]) -> None:
-        if self._clock() >= self._deadline:
-            self.is_over = True
-            raise TrainingPaused("the time is up")
 
 
 def baseline_training_settings(settings: FederationSettings, clients: list[str]) -> TrainSettings:

@@ -1,7 +1,7 @@
 """Train local-only and pooled models as a careful user would, so that they are fair rivals.
 
 Validation examples choose Adam's learning rate and when to stop. The model is then trained again on all examples or, if
-the time does not suffice for that, continued on them.
+its allowance does not suffice for that, continued on them. All seconds and deadlines are nominal, as in `work`.
 """
 
 import math
@@ -18,12 +18,11 @@ from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.baselines.folds import Fold, are_classes, choose_folds, read_targets
 from fedbucket.learners.neural.baselines.rival_steps import USUAL_RATE, Descent, RivalModel, RivalSetup
+from fedbucket.learners.neural.baselines.work import Allowance
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.privacy.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
-
-Clock = Callable[[], float]
 
 _LARGE_MODEL = 100_000  # weights; such a model starts at a lower rate, and is not cross-validated
 _RATE_FACTOR = 5
@@ -46,10 +45,10 @@ _FAST_PROGRESS = 0.05
 _SETTLING_SHARE = 0.25  # further steps at a lower rate, which average out the noise of the batches
 _SETTLING_FACTOR = 0.1
 _MAX_SETBACK = 0.1  # weights whose validation loss is that much higher than before are discarded
-# Shares of the time limit:
-_TRIAL_TIME = 0.15
-_SEARCH_TIME = 0.6
-_TIME_BEFORE_SETTLING = 0.85
+# Shares of the allowance:
+_TRIAL_WORK = 0.15
+_SEARCH_WORK = 0.6
+_WORK_BEFORE_SETTLING = 0.85
 
 
 class _Validation:
@@ -82,11 +81,11 @@ class _Trial:
 
     Attributes:
         loss, steps, state: the lowest validation loss, the steps that reached it, and the first fold's weights then.
-        is_improving: whether the loss was still falling when the trial reached its limit of steps or time.
+        is_improving: whether the loss was still falling when the trial reached its limit of steps or work.
         error: what ended the trial, if anything. Too high a rate can give outputs that the loss refuses.
     """
 
-    def __init__(self, model: RivalModel, validation: _Validation, rate: float, clock: Clock) -> None:
+    def __init__(self, model: RivalModel, validation: _Validation, rate: float) -> None:
         self.rate = rate
         self.loss = math.inf
         self.steps = 0
@@ -99,7 +98,6 @@ class _Trial:
         self._max_steps = math.ceil(max(usual_steps, _MIN_EPOCHS * self.steps_per_epoch))
         self._model = model
         self._validation = validation
-        self._clock = clock
         self._seconds = 0.0
         self._training_loss = math.inf
         self._falls_fast = False
@@ -114,7 +112,7 @@ class _Trial:
 
     def run(self, deadline: float) -> None:
         """Train until the validation loss stops falling. After the deadline, a further call resumes."""
-        start = self._clock()
+        start = self._model.work
         while not self.is_finished:
             try:
                 self._record(self._train_to_next_check(deadline))
@@ -122,9 +120,9 @@ class _Trial:
                 self.error = error
                 self.is_improving = False
                 self.is_finished = True
-            if self._clock() > deadline:
+            if self._model.work > deadline:
                 break
-        self._seconds += self._clock() - start
+        self._seconds += self._model.work - start
 
     def extend(self, deadline: float) -> None:
         """Resume, and pass the limit of steps for as long as the loss falls fast, as with a few large images."""
@@ -139,7 +137,7 @@ class _Trial:
         until_step = max(math.ceil(_CHECK_GROWTH * steps), steps + max(_FIRST_CHECK, int(self.steps_per_epoch / 4)))
         losses = []
         for descent, fold in zip(self._descents, self._validation.folds, strict=True):
-            descent.advance(min(until_step, self._max_steps), lambda: self._clock() > deadline)
+            descent.advance(min(until_step, self._max_steps), lambda: self._model.work > deadline)
             losses += self._model.measure_losses(fold.validation)
         return self._validation.average(np.array(losses))
 
@@ -167,37 +165,37 @@ class _Trial:
 
 @restores_loss
 def train_rival(
-    task: Task, dataset: Dataset[Any], seconds: float, clock: Clock, setup: RivalSetup | None = None
+    task: Task, dataset: Dataset[Any], allowance: Allowance, setup: RivalSetup | None = None
 ) -> tuple[Module, bool]:
-    """Return a model that is trained on `dataset` without noise, and whether it ran out of time.
+    """Return a model that is trained on `dataset` without noise, and whether its allowance cut the training short.
 
     Raises:
         TaskError: no learning rate gives a model with a finite loss.
     """
-    start = clock()
     setup = setup or RivalSetup()
     model = RivalModel(task, dataset, setup)
     is_large = is_large_model(model.module)
     targets = read_targets(task, dataset)
+    seconds = allowance.count_seconds(model.cost, len(targets))
     folds = choose_folds(targets, setup.persons, may_cross_validate=not is_large)
     validation = _Validation(model, folds, are_classes(targets))
 
     def try_rate(rate: float) -> _Trial:
-        trial = _Trial(model, validation, rate, clock)
-        trial.run(clock() + _TRIAL_TIME * seconds)
+        trial = _Trial(model, validation, rate)
+        trial.run(model.work + _TRIAL_WORK * seconds)
         return trial
 
     first_rate = USUAL_RATE / _RATE_FACTOR if is_large else USUAL_RATE
     max_rate = _MAX_CLASSIFIER_RATE if validation.has_classes and not model.pretrained else math.inf
-    best, is_complete = _search_rates(try_rate, first_rate, max_rate, lambda: clock() > start + _SEARCH_TIME * seconds)
-    best.extend(start + _TIME_BEFORE_SETTLING * seconds)
+    best, is_complete = _search_rates(try_rate, first_rate, max_rate, lambda: model.work > _SEARCH_WORK * seconds)
+    best.extend(_WORK_BEFORE_SETTLING * seconds)
     if math.isinf(best.loss):
         raise best.error or TaskError("its loss is not finite at any learning rate: look for NaN in the examples")
     if best.error is not None:  # unless the rate was to blame, a faulty example has cut the training short
         model.load_state(model.initial_state)
         model.measure_losses(torch.arange(len(targets)))  # raises that example's error
     if best.loss < validation.initial_loss:
-        _fit_all_examples(model, len(targets), best, validation, start + seconds, clock)
+        _fit_all_examples(model, len(targets), best, validation, seconds)
     else:  # as for pretrained weights that a few examples only spoil
         model.load_state(model.initial_state)
     refresh_buffers(model.module)
@@ -237,21 +235,19 @@ def _search_rates(
     return best, True
 
 
-def _fit_all_examples(
-    model: RivalModel, examples: int, best: _Trial, validation: _Validation, deadline: float, clock: Clock
-) -> None:
+def _fit_all_examples(model: RivalModel, examples: int, best: _Trial, validation: _Validation, deadline: float) -> None:
     """Leave the final weights in the model's module."""
     rows = torch.arange(examples)
     steps = math.ceil(best.steps * examples / len(validation.folds[0].fitted))
     settling_steps = math.ceil(_SETTLING_SHARE * steps)
-    has_time = clock() + (steps + settling_steps) * best.seconds_per_step < deadline
+    can_restart = model.work + (steps + settling_steps) * best.seconds_per_step < deadline
     state = best.state
     with suppress(TaskError):  # the rate may be too high for these batches
-        if has_time:
+        if can_restart:
             descent = Descent(model, model.initial_state, rows, best.rate)
-            descent.advance(steps, lambda: clock() > deadline)
+            descent.advance(steps, lambda: model.work > deadline)
             state = descent.state
-        Descent(model, state, rows, _SETTLING_FACTOR * best.rate).advance(settling_steps, lambda: clock() > deadline)
+        Descent(model, state, rows, _SETTLING_FACTOR * best.rate).advance(settling_steps, lambda: model.work > deadline)
         if validation.measure(model) < best.loss + _MAX_SETBACK * abs(best.loss):
             return
     model.load_state(best.state)

@@ -13,6 +13,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.neural.baselines.folds import choose_folds
 from fedbucket.learners.neural.baselines.rival_steps import Descent, RivalModel, RivalSetup
 from fedbucket.learners.neural.baselines.rivals import train_rival
+from fedbucket.learners.neural.baselines.work import Allowance, estimate_cost
 from fedbucket.learners.neural.task import task_of
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import TrainSettings
@@ -29,7 +30,7 @@ def make_task(build, loss):
 
 
 def train(build, loss, inputs, targets, **setup):
-    module, _ = train_rival(make_task(build, loss), TensorDataset(inputs, targets), 60, lambda: 0, RivalSetup(**setup))
+    module, _ = train_rival(make_task(build, loss), TensorDataset(inputs, targets), Allowance(60), RivalSetup(**setup))
     return module
 
 
@@ -124,12 +125,47 @@ def test_a_regression_does_not_depend_on_the_unit_of_its_targets():
     assert difference.square().mean() < 0.5
 
 
-def test_the_time_limit_includes_the_final_training():
-    ticks = count()
-    dataset = TensorDataset(torch.randn(500, 1), torch.full((500, 1), 1e4))
-    _, ran_out_of_time = train_rival(make_task(lambda: nn.Linear(1, 1), nn.MSELoss()), dataset, 100, ticks.__next__)
-    assert ran_out_of_time
-    assert next(ticks) < 105
+def train_briefly(allowance):
+    """Return a model that could train for much longer, whether it was cut short, and its work."""
+    inputs = torch.linspace(-2, 2, 500)[:, None]
+    dataset = TensorDataset(inputs, (3 * inputs).sin())
+    steps = []
+
+    def loss(output, target):
+        steps.append(output.requires_grad)
+        return functional.mse_loss(output, target)
+
+    task = make_task(lambda: nn.Sequential(nn.Linear(1, 16), nn.Tanh(), nn.Linear(16, 1)), loss)
+    module, is_cut_short = train_rival(task, dataset, allowance)
+    return module, is_cut_short, sum(steps) * estimate_cost(task, module, dataset, "cpu").of_step(64)
+
+
+def test_the_limit_of_work_includes_the_final_training():
+    _, is_cut_short, work = train_briefly(Allowance(0.05))
+    assert is_cut_short
+    assert 0.025 < work < 0.055
+
+
+def test_a_long_study_allows_more_work():
+    *_, work = train_briefly(Allowance(0.05, passes=3000))
+    assert work > 0.1
+
+
+def test_a_slow_machine_trains_the_same_model(monkeypatch):
+    usual, *_ = train_briefly(Allowance(0.05))
+    for clock in ("monotonic", "perf_counter", "time"):
+        monkeypatch.setattr(f"time.{clock}", count(step=1000).__next__)
+    slow, *_ = train_briefly(Allowance(0.05))
+    torch.testing.assert_close(slow.state_dict(), usual.state_dict(), rtol=0, atol=0)
+
+
+def test_a_convolution_costs_by_its_positions():
+    def estimate(side):
+        task = make_task(lambda: nn.Conv2d(8, 8, 3, padding=1), functional.mse_loss)
+        images = torch.zeros(4, 8, side, side)
+        return estimate_cost(task, task.model(seed=0), TensorDataset(images, images), "cpu").per_example
+
+    assert estimate(64) == pytest.approx(16 * estimate(16), rel=0.01)
 
 
 def test_a_loss_that_is_never_finite_is_an_error():

@@ -13,7 +13,8 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.learners.neural.baselines.convergence import ADAM, TimeLimit, train_to_convergence
+from fedbucket.learners.neural.baselines.convergence import ADAM, train_to_convergence
+from fedbucket.learners.neural.baselines.work import StepLimit
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.peft.peft_export import save_adapter
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
@@ -98,7 +99,7 @@ def test_a_converted_model_stays_converted_as_initial_weights(privacy):
 def test_batch_norm_is_kept_without_privacy_and_in_baselines():
     task = task_with(untrained)
     assert "1.running_mean" in layout.load(initial_model(task, study("none")))
-    stop_after_one_step = TimeLimit(seconds=0, clock=lambda: 0)
+    stop_after_one_step = StepLimit(1)
     baseline = train_to_convergence(task, [TensorDataset(X, Y)], ADAM, 0, "cpu", stop_after_one_step)
     assert baseline[1].running_mean.any()
 
