@@ -7,7 +7,7 @@ estimators assume just that, so they get these *effective* counts. A site that m
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -16,7 +16,6 @@ from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts
 from fedbucket.learners.evaluation.total_sums import RATIO
 from fedbucket.learners.results.intervals import (
-    MIN_CLARITY,
     Estimate,
     Z,
     divide_sums,
@@ -29,10 +28,12 @@ from fedbucket.protocol.scoring import CLASSES, COUNT, FAILED, FIRST_SCORE, Scor
 from fedbucket.protocol.sums import Total
 
 OUT_OF_RANGE = "many values were outside the range from 0 to 1"
+MANY_FAILED = "scoring failed for too many held-out examples"
 
 _CHANCE_MARGIN = 0.02
 _CHANCE_AUC = 0.5
 _MIN_CLAMPED_CLARITY = 3.5  # standard deviations; noise alone must rarely withhold one of 16 scores
+_MIN_FAILURE_CLARITY = 4  # standard deviations; noise alone must almost never withhold the whole score
 _MIN_EVENT_CLARITY = 5  # standard deviations of the noise that the events need for predicted over observed
 
 
@@ -41,13 +42,11 @@ class PrivateScore:
     """A model's scores, and the figures by which they are judged.
 
     Attributes:
-        failed: the number of failed examples; None unless it stands out from the noise.
         may_be_chance: whether the interval of the accuracy or the AUC reaches down to that of a constant prediction.
         is_at_chance: whether the estimate itself is hardly above that, too.
     """
 
     evaluation: Evaluation
-    failed: Estimate | None = None
     may_be_chance: bool = False
     is_at_chance: bool = False
 
@@ -81,8 +80,25 @@ def estimate_score(record: ScoreRecord, names: Sequence[str], sampling_probabili
     """
     pooled = _PooledRounds(record.rounds, sampling_probability)
     failures = pooled.read(FAILED, FAILED_WEIGHT)
-    failed = pooled.count_examples(failures) if failures.value > MIN_CLARITY * failures.error else None
+    if failures.value <= _MIN_FAILURE_CLARITY * failures.error:
+        return _estimate_metrics(record, names, sampling_probability, failed=0.0)
 
+    failed = pooled.count_examples(failures).value
+    score = _estimate_metrics(record, names, sampling_probability, failed)
+    evaluation = score.evaluation
+    examples = evaluation.row_count.value if evaluation.row_count else 0.0
+    # A failed example counts as 0, which lowers a score by at most the failures' share.
+    smallest_error = min((metric.error for metric in evaluation.metrics.values()), default=0.0)
+    if failed > smallest_error * examples:
+        return PrivateScore(Evaluation(row_count=evaluation.row_count, withheld=MANY_FAILED))
+    return score
+
+
+def _estimate_metrics(
+    record: ScoreRecord, names: Sequence[str], sampling_probability: float, failed: float
+) -> PrivateScore:
+    """Return the scores in which the `failed` examples count as 0."""
+    pooled = _PooledRounds(record.rounds, sampling_probability)
     weight = weigh_scores(len(names))
     count = pooled.read(COUNT, weight)
     examples = pooled.count_examples(count)
@@ -94,20 +110,20 @@ def estimate_score(record: ScoreRecord, names: Sequence[str], sampling_probabili
         evaluation = gather_metrics({**means, **clamped}, examples)
         if clamped and evaluation.withheld:
             evaluation = evaluation.model_copy(update={"withheld": OUT_OF_RANGE})
-        return PrivateScore(evaluation, failed)
+        return PrivateScore(evaluation)
 
     risk_score, examples_with_risk = _estimate_risks(record, sampling_probability)
     fewest_with_risk, _ = examples_with_risk.ends
-    classified = examples.value - (failed.value if failed else 0)
+    classified = examples.value - failed
     if fewest_with_risk > max(classified, 0):
-        return replace(risk_score, failed=failed)
+        return risk_score
     # One standard deviation is added, because noise that lowers this count would hide a warning.
     largest_class = (float(pooled.total.values[CLASSES].max()) + pooled.total.noise_sd) / CLASS_WEIGHT
     accuracy = means["accuracy"]
     may_be_chance = isinstance(accuracy, Estimate) and accuracy.ends[0] <= largest_class / count.value
     majority_share = (largest_class - pooled.total.noise_sd / CLASS_WEIGHT) / count.value
     is_at_chance = may_be_chance and _is_at_chance(accuracy, majority_share)
-    return PrivateScore(gather_metrics(means, examples), failed, may_be_chance, is_at_chance)
+    return PrivateScore(gather_metrics(means, examples), may_be_chance, is_at_chance)
 
 
 def _is_at_chance(estimate: Estimate | str, chance: float) -> bool:

@@ -12,7 +12,7 @@ from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.results.rounding import WITHHELD, describe_count, format_ratio
 from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.results.study import Answer, StudyResult
-from fedbucket.learners.tasks.score_estimates import OUT_OF_RANGE, PrivateScore, estimate_score
+from fedbucket.learners.tasks.score_estimates import MANY_FAILED, OUT_OF_RANGE, PrivateScore, estimate_score
 from fedbucket.protocol.absences import Absences
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.scoring import read_score_record
@@ -32,6 +32,7 @@ _POOLED = (
     "all of those examples pooled, and can differ from that within any one site."
 )
 _RESCALE = "In a new study, divide such a score by a public bound, or score whether an error is within a tolerance."
+_REMEDIES = {OUT_OF_RANGE: _RESCALE, MANY_FAILED: "The sites' logs give the cause."}
 _MORE_EXAMPLES = (
     "Check the sites' logs: a site without held-out examples sends only noise. Otherwise, a new study needs more of "
     "them, or a larger ε."
@@ -59,7 +60,7 @@ def read_private_score(
 
     score = estimate_score(record, settings.metrics.scores, settings.guarantee.round_sampling_rate)
     notices = [] if settings.metrics.scores else list(_warn_of_poor_model(score))  # own scores have no known meaning
-    notices += _warn_of_gaps(score, has_own_scores=bool(settings.metrics.scores))
+    notices += _warn_of_gaps(score)
     fewest_sites = min(scored.sites for scored in record.rounds)
     sites = len(settings.client) - len(outsiders)
     if fewest_sites == sites:
@@ -98,15 +99,9 @@ def _is_far_from_one(ratio: Estimate) -> bool:
     return ratio.value < 1 / _FAR_RATIO and high < 1 / _SURE_RATIO
 
 
-def _warn_of_gaps(score: PrivateScore, has_own_scores: bool) -> Iterator[Notice]:
-    if score.failed is not None:
-        sentence = f"Scoring failed for {describe_count(score.failed, 'held-out examples')}."
-        detail = "They count with a score or a risk of 0. An AUC omits those without an output or an outcome."
-        if has_own_scores:
-            detail = "A score that is not finite counts as 0. After an error, all of that example's scores do."
-        yield Notice("imprecise-evaluation", sentence, detail, "The sites' logs give the cause.")
+def _warn_of_gaps(score: PrivateScore) -> Iterator[Notice]:
     if score.evaluation.withheld:
-        remedy = _RESCALE if score.evaluation.withheld == OUT_OF_RANGE else _MORE_EXAMPLES
+        remedy = _REMEDIES.get(score.evaluation.withheld, _MORE_EXAMPLES)
         yield Notice("no-evaluation", f"The model has no score: {score.evaluation.withheld}.", remedy=remedy)
     for name, reason in score.evaluation.withheld_metrics.items():
         remedy = _RESCALE if reason == OUT_OF_RANGE else ""

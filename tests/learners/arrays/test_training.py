@@ -200,3 +200,9 @@ def test_member_without_torch_accepts_only_numpy_tasks():
     )
     with pytest.raises(ConsentRefused, match="PyTorch"):
         find_task(Installed(tasks={TASK_DIGEST: "t.py"}, has_torch=False), study)
+
+
+def test_a_diverging_local_only_model_fails(tmp_path):
+    site = Site(tmp_path, "def step(weights, rows, config):\n    return weights | {'w': np.array([np.nan, 1])}")
+    with pytest.raises(TaskError, match="not finite after round 1"):
+        site.training.fit_baseline()

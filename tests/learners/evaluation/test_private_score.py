@@ -5,7 +5,7 @@ import pytest
 from scipy.special import expit
 from sklearn.metrics import roc_auc_score
 
-from fedbucket.learners.tasks.score_estimates import OUT_OF_RANGE, estimate_score
+from fedbucket.learners.tasks.score_estimates import MANY_FAILED, OUT_OF_RANGE, estimate_score
 from fedbucket.learners.tasks.score_results import read_private_score, state_score
 from fedbucket.learners.tasks.score_vectors import (
     encode_accuracy,
@@ -81,7 +81,7 @@ def test_risks_give_the_auc_and_the_calibration(shift, codes, rounds):
             lambda edges: 2000 * encode_risks(np.full(2, 0.5), np.arange(2.0), edges),
             ["no-better-than-constant", "withheld"],
         ),
-        (lambda _: classify(700, 0) + 300 * encode_failure(0), ["imprecise-evaluation"]),
+        (lambda _: classify(700, 0) + 300 * encode_failure(0), ["no-evaluation"]),
         (lambda _: classify(20, 5), ["no-evaluation"]),
         (lambda _: classify(0, 0), ["no-evaluation"]),
     ],
@@ -121,3 +121,15 @@ def test_a_score_that_is_often_clamped_is_withheld(scores, reported):
     evaluation = estimate_score(record, ["dice", "mae"], 1.0).evaluation
     assert list(evaluation.metrics) == reported
     assert (evaluation.withheld or evaluation.withheld_metrics["mae"]) == OUT_OF_RANGE
+
+
+def test_failures_that_would_lower_the_score_withhold_it():
+    record = play(lambda _: classify(700, 0) + 300 * encode_failure(0), np.random.default_rng(0))
+    evaluation = estimate_score(record, (), 1.0).evaluation
+    assert evaluation.withheld == MANY_FAILED
+    assert evaluation.metrics == {}
+
+
+def test_failures_within_the_scores_error_leave_it():
+    record = play(lambda _: classify(7000, 3000) + 20 * encode_failure(0), np.random.default_rng(0))
+    assert estimate_score(record, (), 1.0).evaluation.metrics["accuracy"].value == pytest.approx(0.7, abs=0.01)
