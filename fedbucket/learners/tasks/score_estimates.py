@@ -16,6 +16,7 @@ from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts
 from fedbucket.learners.evaluation.total_sums import RATIO
 from fedbucket.learners.results.intervals import (
+    MIN_CLARITY,
     Estimate,
     Z,
     divide_sums,
@@ -33,7 +34,6 @@ MANY_FAILED = "scoring failed for too many held-out examples"
 _CHANCE_MARGIN = 0.02
 _CHANCE_AUC = 0.5
 _MIN_CLAMPED_CLARITY = 3.5  # standard deviations; noise alone must rarely withhold one of 16 scores
-_MIN_FAILURE_CLARITY = 4  # standard deviations; noise alone must almost never withhold the whole score
 _MIN_EVENT_CLARITY = 5  # standard deviations of the noise that the events need for predicted over observed
 
 
@@ -80,7 +80,7 @@ def estimate_score(record: ScoreRecord, names: Sequence[str], sampling_probabili
     """
     pooled = _PooledRounds(record.rounds, sampling_probability)
     failures = pooled.read(FAILED, FAILED_WEIGHT)
-    if failures.value <= _MIN_FAILURE_CLARITY * failures.error:
+    if failures.value <= MIN_CLARITY * failures.error:
         return _estimate_metrics(record, names, sampling_probability, failed=0.0)
 
     failed = pooled.count_examples(failures).value

@@ -49,9 +49,11 @@ def test_an_accuracy_has_a_narrow_interval_that_covers_the_truth(probability, ma
     def draw():
         counts = generator.multinomial(1500, [0.7, 0.3])
         record = play(lambda _: classify(*generator.binomial(counts, probability)) / probability, generator)
-        return estimate_score(record, (), probability).evaluation.metrics["accuracy"].ends
+        return estimate_score(record, (), probability).evaluation.metrics.get("accuracy")
 
-    lows, highs = np.array([draw() for _ in range(300)]).T
+    given = [accuracy.ends for accuracy in (draw() for _ in range(300)) if accuracy]
+    assert len(given) >= 299  # in one run, noise of 4.4 standard deviations looks like failed examples
+    lows, highs = np.array(given).T
     assert 0.92 < np.mean((lows <= 0.7) & (highs >= 0.7)) < 0.985
     assert (highs - lows).max() < max_width
 
