@@ -63,3 +63,14 @@ def test_the_summary_is_withheld_without_dictionaries(tmp_path):
     assert lines["mean"]["cells"] == [{}]
     assert "level_labels" in lines["median"]["withheld"][0]
     assert histogram["quantiles"] == {}
+
+
+def test_a_member_with_other_wording_approves_only_once_its_ends_are_read(tmp_path):
+    parties, true_mean = form_consortium(tmp_path, "--dictionary codebook.csv")
+    parties.parent(f"""{START} --set 'table.columns.pain.level_labels={{"0" = "Kein Schmerz", "10" = "Maximal"}}'""")
+    assert "would read values of 'pain' as missing" in approve(parties, "north", "base", status=1)
+    for site in SITES:
+        with (tmp_path / site / "client.toml").open("a") as client:
+            client.write("\n[file]\nfixed_codes = true\n")
+    lines, _ = read_pain(parties)
+    assert lines["mean"]["cells"][0]["value"] == pytest.approx(true_mean, abs=0.4)

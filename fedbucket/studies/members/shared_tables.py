@@ -11,7 +11,7 @@ from fedbucket.protocol.consortium.offers import read_offers, select_offers
 from fedbucket.protocol.consortium.records import Members
 from fedbucket.protocol.errors import RequestError, SettingsError, TaskError
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.settings import FederationSettings, Numeric, Table
+from fedbucket.protocol.settings import FederationSettings, FileFormat, Numeric, Table
 from fedbucket.protocol.stores import Store, open_store
 from fedbucket.studies.members.membership import find_consortium
 from fedbucket.tables.detect.file_section import toml_value
@@ -20,7 +20,7 @@ from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.dictionaries.label_conflicts import find_unread_labels
 from fedbucket.tables.dictionaries.publication import read_published_columns
 from fedbucket.tables.dictionaries.reading import read_dictionary
-from fedbucket.tables.formats.normalising import name_key
+from fedbucket.tables.formats.normalising import name_key, parse_number
 from fedbucket.wording import join_first_few
 
 _MAX_LISTED = 8
@@ -144,12 +144,15 @@ def _describe_unread_labels(table: Table, dictionaries: Mapping[str, Dictionary]
         if not isinstance(column, Numeric):
             continue
         labels = dict(column.level_labels)
+        listed_numbers = set(map(parse_number, labels))
         members = []
         for member, by_key in entries.items():
             entry = by_key.get(name_key(name))
-            unread = find_unread_labels(name, column, entry.level_labels) if entry else {}
-            if unread:
-                labels |= unread
+            unread = find_unread_labels(name, column, entry.level_labels, FileFormat()) if entry else {}
+            # A code has one label in a study, so another wording is for the member to settle when it approves.
+            unlisted = {code: label for code, label in unread.items() if parse_number(code) not in listed_numbers}
+            if unlisted:
+                labels |= unlisted
                 members.append(member)
         if members:
             yield (

@@ -54,18 +54,19 @@ def find_erased_values(column: Numeric | Category | Date, own_missing: Sequence[
     return {code: label for code, label in labels if level_key(code) in own_keys and not may_mean_no_answer(label)}
 
 
-def find_unread_labels(name: str, column: Numeric, own_labels: Mapping[str, str]) -> dict[str, str]:
+def find_unread_labels(
+    name: str, column: Numeric, own_labels: Mapping[str, str], declared: FileFormat
+) -> dict[str, str]:
     """Return a member's labelled values, such as a scale's ends, that a private study would read as missing."""
-    reader = NumberLabelReader(name, column, FileFormat())
+    reader = NumberLabelReader(name, column, declared)
     limits = column.plausible or column.range
-    listed_numbers = set(map(parse_number, column.level_labels))
     unread = {}
     for code, label in own_labels.items():
         number = parse_number(code)
         is_possible = limits is None or limits[0] <= number <= limits[1]
-        is_settled = number in listed_numbers or reader.is_declared_missing(code) or reader.is_declared_missing(label)
+        is_declared = reader.is_declared_missing(code) or reader.is_declared_missing(label)
         is_value = is_possible and may_be_answer(number, label, limits)
-        if label and is_value and not is_settled and math.isnan(reader.read(label)):
+        if label and is_value and not is_declared and math.isnan(reader.read(label)):
             unread[code] = label
     return unread
 
@@ -76,8 +77,14 @@ def describe_coding(labels: Mapping[str, str], codes: list[str]) -> str:
     return join_first_few(pairs, _MAX_LISTED)
 
 
-def compare_labels(table: Table, codes: Sequence[ColumnCodes], declared: FileFormat) -> Iterator[Notice]:
-    """Yield a site's conflicts with a study as "data-unfit", and other wording as "data-doubt"."""
+def compare_labels(
+    table: Table, codes: Sequence[ColumnCodes], declared: FileFormat, *, reads_by_label: bool = False
+) -> Iterator[Notice]:
+    """Yield a site's conflicts with a study as "data-unfit", and other wording as "data-doubt".
+
+    Args:
+        reads_by_label: whether the site's file has value labels, from which alone its numbers are read.
+    """
     by_key = {name_key(coded.name): coded for coded in codes}
     erased = {}
     for name, column in table.columns.items():
@@ -90,12 +97,25 @@ def compare_labels(table: Table, codes: Sequence[ColumnCodes], declared: FileFor
             yield from _compare_column(name, LevelIndex.of(column), own_labels, declared)
         elif isinstance(column, Numeric) and own_labels:
             yield from _compare_scale(name, LevelIndex(list(column.level_labels), column.level_labels), own_labels)
+            if reads_by_label:
+                yield from _refuse_unread(name, find_unread_labels(name, column, own_labels, declared))
     if any(erased.values()):
         yield Notice(
             "data-doubt",
             f"Your dictionary makes codes missing that are values in the study: {describe_codes(erased)}.",
             "Your dictionary applies to your file.",
             "If they are values here too, correct it, and publish it again with `fedbucket offer --dictionary`.",
+        )
+
+
+def _refuse_unread(name: str, unread: Mapping[str, str]) -> Iterator[Notice]:
+    if unread:
+        yield Notice(
+            "data-unfit",
+            f"The study would read values of {name!r} as missing, because it lacks their labels.",
+            f"Your dictionary has {describe_coding(unread, list(unread))}.",
+            "If your file's codes come from a fixed codebook, declare `fixed_codes = true` in [file]. Otherwise, give "
+            "those values the study's labels, in the file and in its dictionary.",
         )
 
 
