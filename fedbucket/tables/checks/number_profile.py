@@ -118,6 +118,20 @@ class NumberProfile:
         return rows >= _MIN_PLACEHOLDER_ROWS
 
 
+def confirm_placeholders(profiles: Sequence[NumberProfile]) -> list[set[float]]:
+    """Return each file's placeholders: its values that are one in some file, and lie beyond all files' other values.
+
+    There are none if most rows have such values, which may then well be real.
+    """
+    candidates = {value for profile in profiles for value in profile.find_placeholders()}
+    others = {value for profile in profiles for value in profile.extremes} - candidates
+    outlying = {value for value in candidates if not min(others) < value < max(others)}
+    outlying_rows = sum(profile.extremes.get(value, 0) for profile in profiles for value in outlying)
+    if outlying_rows >= sum(profile.rows for profile in profiles) / 2:
+        outlying = set()
+    return [outlying & profile.extremes.keys() for profile in profiles]
+
+
 def measure_size(profiles: Iterable[NumberProfile], min_rows: int) -> float | None:
     """Return the size of the pooled values without placeholders; None if fewer than `min_rows` are other than 0."""
     magnitudes = sum((profile.count_real_magnitudes() for profile in profiles), Counter[int]())

@@ -1,7 +1,7 @@
 """Find identifiers that occur in several protected units, such as a patient number in several rows.
 
 ε protects one unit, so a person who spans several units has weaker protection. Identifier columns are guessed from
-their names and values. The result only informs the person who reviews a study, and stays at the site.
+their names and values. The result informs whoever drafts or reviews a study, and stays on that machine.
 
 An *attribute* is a column that is constant for a person, such as sex. A *block* is a batch of consecutive rows.
 
@@ -18,6 +18,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.blocks.size import is_large
 from fedbucket.tables.blocks.tally import Tally, hash_texts
 from fedbucket.tables.formats import limits
@@ -33,6 +34,8 @@ _RELATIVE_WORD = "mother|father|parent|child|baby|family|household|hh|case|fall"
 _ID_WORD = "id|no|nr|num|code"
 _RELATIVES = re.compile(rf"(?i)({_RELATIVE_WORD})[\W_]*({_ID_WORD})?")  # such as mother_id or FallNr
 _PLACES = re.compile(r"(?i)zip|post|plz|fips")  # names of columns with postal or county codes
+# Names of columns with dates or periods, whose numbers repeat just like a panel's identifiers.
+_TIMES = re.compile(r"(?i)(.*[\W_])?(time|date|day|week|month|year|period|wave|trend)([\W_].*)?")
 _CODE_PREFIX = "[a-z][a-z_ /-]*"
 _CODE_NUMBER = r"\d[\d_/-]*"
 _CODE = re.compile(f"(?i){_CODE_PREFIX}{_CODE_NUMBER}")  # such as P-00417
@@ -64,6 +67,7 @@ _MAX_DISTINCT_SHARE = 0.9  # values repeat often if there are at most this many 
 # Numbers are sparse, and so rarely repeat by chance, if their span (largest minus smallest) exceeds both limits.
 _SPARSE_SPAN_PER_CELL = 20
 _MIN_SPARSE_SPAN = 10_000
+_MIN_MEDIAN_SHARE = 0.1  # of the largest number; amounts crowd far below their maximum, unlike identifiers
 _MIN_REPEATS = 30  # fewer repeated cells are too few to judge a pattern
 _ATTRIBUTE_COLUMNS = 50  # a person's fixed attributes are sought among this many leading columns
 _MAX_IDENTIFIER_LENGTH = 128  # characters
@@ -87,12 +91,15 @@ class Repeat(NamedTuple):
     most_units: int
 
 
-def find_repeats(source: str | Path, person: str | None, agreed: Collection[str] = ()) -> list[Repeat]:
+def find_repeats(
+    source: str | Path, person: str | None, agreed: Collection[str] = (), *, only: Collection[str] | None = None
+) -> list[Repeat]:
     """Return the columns of identifiers whose values occur in several units; raises TaskError for an unreadable file.
 
     Args:
         person: the column that identifies a protected unit; None if each row is a unit.
         agreed: the study's own columns. They count as identifiers only by their names, and never by their values.
+        only: the columns to examine; None for all.
     """
     header = read_names(source)
     declared = declaration_of(source)
@@ -100,14 +107,17 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     # so that every column is read by its name in the file, and translate the study's names instead.
     source = Source.of(source, declared.model_copy(update={"columns": {}, "skip_malformed": True}))
     study_columns = [*agreed, person] if person else list(agreed)
-    positions = locate_columns(header, study_columns, declared)
-    name_in_file = {name: header[indices[0]] for name, indices in positions.items() if indices}
+    wanted_by_file_name = {name: name for name in header}
+    if only is not None:
+        wanted_by_file_name = {in_file: name for name, in_file in _name_in_file(header, list(only), declared).items()}
+    name_in_file = _name_in_file(header, study_columns, declared)
     unit_column = name_in_file.get(person) if person else None
     # Look up the header in itself, to leave out the names that occur more than once.
     header_positions = locate_columns(header, header, source.declared)
     unique_names = [name for name, indices in header_positions.items() if len(indices) == 1]
     study_variables = {name for name in name_in_file.values() if not _has_identifier_name(name)}
     candidates = [name for name in unique_names if name != unit_column and name not in study_variables]
+    candidates = [name for name in candidates if name in wanted_by_file_name]
     if not candidates:
         return []
 
@@ -129,13 +139,68 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
 
     # In a large table, an identifier that is unique in the first rows may still repeat later.
     repeats = _find_identifiers(columns, units, attributes, only_repeated=fits_in_memory)
-    if fits_in_memory:
-        return repeats
-    # Only the first rows were read. In a sorted table they may all be one person's, or lack the identifier, so also
-    # count every column whose heading suggests a person.
-    suspects = [repeat.column for repeat in repeats]
-    suspects += [name for name in columns if names_person(name) and name not in suspects]
-    return _count_repeats(source, suspects, unit_column)
+    if not fits_in_memory:
+        # Only the first rows were read. In a sorted table they may all be one person's, or lack the identifier, so
+        # also count every column whose heading suggests a person.
+        suspects = [repeat.column for repeat in repeats]
+        suspects += [name for name in columns if names_person(name) and name not in suspects]
+        repeats = _count_repeats(source, suspects, unit_column)
+    return [Repeat(wanted_by_file_name[column], most_units) for column, most_units in repeats]
+
+
+def ends_in_id(column: str) -> bool:
+    """Return whether a name is like "childid". So is "lipid", so the values must support such a name."""
+    return column.lower().endswith("id")
+
+
+def find_sorted_identifiers(source: Source, names: Sequence[str]) -> list[str]:
+    """Return the columns of whole numbers by which the first rows are sorted, and which are identifiers.
+
+    The evidence is a name such as "family", or an attribute that the rows with one value share.
+    """
+    candidates = [name for name in names if not _names_other_numbers(name)]
+    if not candidates:
+        return []
+    header = read_names(source)
+    leading = [name for name in header if header.count(name) == 1][:_ATTRIBUTE_COLUMNS]
+    block = next(read_raw(source, candidates), None)
+    if block is None:
+        return []
+    ascending = {}
+    for name in candidates:
+        cells = _keep_whole_numbers(_list_keys(block.columns[name], source))
+        numbers = [int(cell) for cell in cells if cell]
+        if len(set(numbers)) >= _MANY_VALUES and numbers == sorted(numbers):
+            ascending[name] = cells
+    if not ascending:
+        return []
+    block = next(read_raw(source, leading))
+    attributes = [block.columns[name].distinct()[1] for name in leading]
+    return [
+        name
+        for name, cells in ascending.items()
+        if _RELATIVES.fullmatch(name) or _has_constant_attribute(cells, attributes)
+    ]
+
+
+def _name_in_file(header: Sequence[str], names: Sequence[str], declared: FileFormat) -> dict[str, str]:
+    """Return the header's spelling of each of these columns that it has."""
+    positions = locate_columns(header, names, declared)
+    return {name: header[indices[0]] for name, indices in positions.items() if indices}
+
+
+def _names_other_numbers(column: str) -> bool:
+    """Return whether a column's name suggests codes, places or times, which repeat like identifiers."""
+    return names_code_system(column) or bool(_PLACES.search(column) or _TIMES.fullmatch(column))
+
+
+def _keep_whole_numbers(cells: Sequence[str]) -> list[str]:
+    """Return the cells with "" for a stray text, such as a footnote. If there are many, all cells become ""."""
+    values = set(cells) - {""}
+    numbers = {text for text in values if text.isdecimal() and len(text) <= _MAX_SERIAL_DIGITS}
+    if len(numbers) < _MIN_FORM_SHARE * len(values):
+        numbers = set()
+    return [cell if cell in numbers else "" for cell in cells]
 
 
 def _find_identifiers(
@@ -252,8 +317,7 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
         return False
     is_spread = max(counts.values(), default=0) <= counts.total() / 4  # no single value dominates
     are_short = all(len(text) <= _MAX_IDENTIFIER_LENGTH for text in counts)
-    holds_codes = names_code_system(name) or _PLACES.search(name) is not None
-    has_identifier_form = is_spread and are_short and not holds_codes
+    has_identifier_form = is_spread and are_short and not _names_other_numbers(name)
     return _has_identifier_name(name) or has_identifier_form
 
 
@@ -277,9 +341,9 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
     sample = list(counts)[:_SAMPLED_VALUES]
     if _are_mostly(sample, _DATE.fullmatch):
         return False
-    are_whole_numbers = all(text.isdecimal() for text in counts)
-    if are_whole_numbers and all(len(text) <= _MAX_SERIAL_DIGITS for text in counts):
-        return _are_serial_numbers(counts, cells, attributes)
+    whole_numbers = _keep_whole_numbers(cells)
+    if any(whole_numbers):
+        return _are_serial_numbers(whole_numbers, attributes, is_named=ends_in_id(name))
     if _are_mostly(sample, _TOKEN.fullmatch):
         return True
     # Without their digits, a series of identifiers (P-001, P-002) leaves few prefixes. Diagnosis codes leave many.
@@ -294,8 +358,13 @@ def _are_mostly(texts: Sequence[str], has_form: Callable[[str], object]) -> bool
     return num_matches >= _MIN_FORM_SHARE * len(texts)
 
 
-def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
-    """Return whether whole numbers look like assigned identifiers, unlike ages, years and amounts."""
+def _are_serial_numbers(cells: Sequence[str], attributes: Sequence[Codes], *, is_named: bool) -> bool:
+    """Return whether whole numbers look like assigned identifiers, unlike ages, years and amounts.
+
+    Args:
+        is_named: whether the column's name suggests identifiers, so that weaker evidence is enough.
+    """
+    counts = Counter(cell for cell in cells if cell)
     numbers = sorted(map(int, counts))
     low = numbers[0]
     high = numbers[-1]
@@ -314,6 +383,9 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     is_grouped = len(counts) >= _MIN_FORM_SHARE * runs  # equal values are mostly in adjacent rows
     are_equally_frequent = len(set(counts.values())) == 1
     is_balanced = are_equally_frequent or _repeat_evenly(counts)
+    is_numbering = is_consecutive and low == 1
+    if is_named and counts.total() - len(counts) >= _MIN_REPEATS and (is_grouped or is_balanced or is_numbering):
+        return True
     if is_consecutive:
         # Small consecutive numbers could also be ages or scores, so they need further evidence.
         has_regular_repeats = is_grouped or is_balanced
@@ -325,8 +397,9 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     if not repeats_often:
         return False
     is_sparse = high - low > max(_SPARSE_SPAN_PER_CELL * counts.total(), _MIN_SPARSE_SPAN)
+    is_skewed = numbers[len(numbers) // 2] < _MIN_MEDIAN_SHARE * high
     is_grouped_serial = is_grouped and low >= _MIN_LONG_SERIAL
-    return is_sparse or _repeat_evenly(counts) or is_grouped_serial
+    return (is_sparse and not is_skewed) or _repeat_evenly(counts) or is_grouped_serial
 
 
 def _repeat_evenly(counts: Counter[str]) -> bool:

@@ -4,7 +4,8 @@ A *code* has a usual form, and does not fit the column's *ordinary* values: it i
 its neighbours, or negative where they are not.
 """
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from heapq import nsmallest
 
 import numpy as np
@@ -22,6 +23,7 @@ _MAX_SCALE_POINT = 5  # on a scale that ends here, 9 is a code
 _MAX_NEGATIVE_CODES = 6
 _MAX_SMALL_CODE = 9
 _COARSE_STEP = 20  # values that lie this far apart on average rarely hit a code by chance
+_POINT_FACTOR = 1.3  # a code whose rows are within this factor of its neighbour's may be a point of the same scale
 _NINES = [sign * (10**digits - 1) for sign in (1, -1) for digits in range(3, _MAX_DIGITS + 1)]
 _NINES_AS_TEXT = frozenset(f"{number}{decimals}" for number in _NINES for decimals in ("", ".0", ".00"))
 
@@ -54,14 +56,46 @@ def find_missing_codes(numbers: Mapping[float, int]) -> list[float]:
     return sorted(codes)
 
 
+def confirm_missing_codes(by_file: Sequence[Counter[float]]) -> list[list[float]]:
+    """Return each file's codes, judged with the other files' values, given each file's rows with each value.
+
+    A small file alone can miss a code, or take a value in its tail for one.
+    """
+    pooled = sum(by_file, Counter[float]())
+    codes_by_file = [find_missing_codes(numbers) for numbers in by_file]
+    pooled_codes = set(find_missing_codes(pooled))
+    candidates = pooled_codes.union(*codes_by_file)
+    others = pooled.keys() - candidates
+    if not others:
+        return [[] for _ in by_file]
+    outlying = {code for code in candidates if not min(others) < code < max(others)}
+    everywhere = {code for code in pooled_codes | outlying if not _continues_scale(code, pooled)}
+
+    confirmed = []
+    for numbers, own_codes in zip(by_file, codes_by_file, strict=True):
+        # One site may write 99 for an unknown age, although another has patients of 100.
+        heaps = {code for code in own_codes if _is_all_nines(code) and numbers[code] >= _MIN_HEAP_ROWS}
+        confirmed.append(sorted((everywhere | heaps) & numbers.keys()))
+    return confirmed
+
+
+def _continues_scale(code: float, numbers: Counter[float]) -> bool:
+    """Return whether −1 is about as frequent as 0 on a short scale, whose lowest point it may therefore be."""
+    is_short_scale = len(numbers) <= _MIN_ORDINARY_VALUES + 1
+    return code == -1 and is_short_scale and numbers[0] / _POINT_FACTOR < numbers[code] < numbers[0] * _POINT_FACTOR
+
+
+def _is_all_nines(value: float) -> bool:
+    return set(f"{abs(value):.15g}") <= set("9.")
+
+
 def _is_far(value: float, rows: int, ordinary: Mapping[float, int]) -> bool:
     low = min(ordinary)
     high = max(ordinary)
     distance = max(low - value, value - high)
     if value not in LONG_CODES:
         return False
-    is_all_nines = set(f"{abs(value):.15g}") <= set("9.")
-    is_likely = len(ordinary) >= _MIN_ORDINARY_VALUES and (is_all_nines or rows > 1)
+    is_likely = len(ordinary) >= _MIN_ORDINARY_VALUES and (_is_all_nines(value) or rows > 1)
     widths = 0.5 if is_likely else 3.0
     return distance > widths * (high - low)
 

@@ -8,7 +8,7 @@ rows of each block. In a *large* table, it is a random sample, which is thinned 
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -167,6 +167,14 @@ class Survey:
             counts = self.values[name].items()
             self._present[name] = Counter({text: rows for text, rows in counts if not is_missing(text)})
         return self._present[name]
+
+    def count_as_empty(self, name: str, is_code: Callable[[str], bool]) -> None:
+        """Count a column's codes for a missing value as empty cells."""
+        counts = self.values[name]
+        rows = sum(counts.pop(text) for text in list(counts) if is_code(text))
+        counts[""] += max(rows, 1)  # a sample may have missed the codes
+        self.nines[name] = {text for text in self.nines.get(name, ()) if not is_code(text)}
+        self._present.pop(name, None)
 
     def is_partly_labelled(self, name: str) -> bool:
         """Return whether a column has cells with a value label, and also values without one."""

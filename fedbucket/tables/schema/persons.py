@@ -36,8 +36,9 @@ _ID_WITH_SUFFIX = r"id[\W_]?(nr|no|num|number|code)"  # such as id_no
 _BARE_ID = re.compile(f"(?i)u?id|nr|{_ID_WITH_SUFFIX}")  # does not say what is identified
 _MIN_PERSONS = 10  # the minimum number of distinct values in a person column
 _MIN_ROWS_PER_LEVEL = 12  # on average; a column with few values and this many rows each is a category
-_MIN_IDENTIFIERS = 30  # the minimum number of distinct identifiers if the column's name does not mention a person
+MIN_IDENTIFIERS = 30  # the minimum number of distinct identifiers if the column's name does not mention a person
 _SAMPLED_VALUES = 1000  # distinct values that are inspected per column
+_MIN_CODE_SHARE = 0.9  # of the distinct values; the others may be a footnote below the table, or "unknown"
 _MAX_MEASUREMENT = 1e6  # a larger magnitude is ignored: hashed identifiers can be large negative numbers
 _MIN_MEASUREMENTS = 3  # fewer negative or fractional values may be missing-value codes, such as -1
 
@@ -76,7 +77,7 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
         return len(values) >= _MIN_PERSONS
     # These endings are weak evidence: a "number" may be a count, and a "key" a category's code.
     has_identifier_name = is_identifier_name(column) and not column.lower().endswith(("number", "nummer", "key"))
-    if len(values) < _MIN_IDENTIFIERS:
+    if len(values) < MIN_IDENTIFIERS:
         return False
     return has_identifier_name or _are_codes(values)
 
@@ -110,12 +111,12 @@ def guess_persons(sites: Sites, names: Sequence[str]) -> Persons | None:
     by_name = []
     by_values = []
     for name in names:
-        first_site_texts = sites.values(name)[0]
-        if names_code_system(name) or are_measurements(first_site_texts):
+        texts = max(sites.values(name), key=len)  # of the file with the most values
+        if names_code_system(name) or are_measurements(texts):
             continue
         if names_person(name):
             by_name.append(name)
-        values = {text.strip() for text in first_site_texts} - {"", "NA"}
+        values = {text.strip() for text in texts} - {"", "NA"}
         if _looks_like_person_ids(name, sorted(values)):
             by_values.append(name)
 
@@ -182,40 +183,17 @@ def _tally_persons(file: str | Path, column: str) -> Tally:
     return tally
 
 
-def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[str, str]:
-    """Return a warning for each of these columns that is named like an identifier, and repeats within a file."""
-    warnings = {}
-    for name in names:
-        if not is_identifier_name(name):
-            continue
-        persons = count_persons(sites.sources, name)
-        if persons.most_rows > 1 and persons.count >= _MIN_IDENTIFIERS:
-            warnings[name] = describe_repeated_rows(persons.most_rows)
-    return warnings
-
-
-def describe_repeated_rows(most_rows: int) -> str:
-    """Return the warning that follows the name of an identifier with up to `most_rows` rows per value."""
-    return (
-        f"has up to {most_rows} rows per value, which count as independent, so confidence intervals can be too "
-        "narrow: if it identifies persons, name it with --person"
-    )
-
-
 def _looks_like_person_ids(column: str, values: Sequence[str]) -> bool:
     """Return whether a column has many distinct values, and is either named just "id" or the like, or holds codes."""
-    if len(values) < _MIN_IDENTIFIERS:
+    if len(values) < MIN_IDENTIFIERS:
         return False
     return _BARE_ID.fullmatch(column) is not None or _are_codes(values)
 
 
 def _are_codes(values: Sequence[str]) -> bool:
-    """Return whether all values are codes with the same letters. Diagnosis codes and dates are not."""
+    """Return whether nearly all values are codes with the same letters. Diagnosis codes and dates are not."""
     sample = values[:_SAMPLED_VALUES]
-    for text in sample:
-        if not _CODE.fullmatch(text):
-            return False
-        if re.match(r"\d", text):  # a text that starts with a digit may be a date, such as 01-Jan-2026
-            return False
-    without_digits = {re.sub(r"\d+", "", text) for text in sample}
-    return len(without_digits) == 1
+    # A text that starts with a digit may be a date, such as 01-Jan-2026.
+    codes = [text for text in sample if _CODE.fullmatch(text) and not text[0].isdigit()]
+    without_digits = {re.sub(r"\d+", "", text) for text in codes}
+    return len(without_digits) == 1 and len(codes) >= _MIN_CODE_SHARE * len(sample)

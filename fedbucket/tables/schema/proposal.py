@@ -33,11 +33,7 @@ from fedbucket.tables.schema.header_check import require_header_of_names
 from fedbucket.tables.schema.labelled_columns import without_non_answers
 from fedbucket.tables.schema.levels import arrange_levels, find_event, put_last
 from fedbucket.tables.schema.lost_codes import LabelsByColumn
-from fedbucket.tables.schema.persons import (
-    Persons,
-    describe_repeated_identifiers,
-    find_persons,
-)
+from fedbucket.tables.schema.persons import Persons, find_persons
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import find_rare_class, is_count
 from fedbucket.tables.schema.value_counts import MAX_LEVELS, MIN_PERSONS, ValueCounts, count_values, needs_recount
@@ -165,8 +161,6 @@ def propose(
     )
 
     doubtful = _list_doubts(sites, input_counts, content["columns"], target)
-    if person is None and person_column is None:  # the search for a person column has chosen none
-        doubtful |= describe_repeated_identifiers(sites, list(ignored))
     ignored = ignored | sites.partial  # `partial` has unusable columns, such as those that a file lacks
     return replace(proposal, ignored=ignored, doubtful=doubtful, persons=persons, is_count=is_count)
 

@@ -135,23 +135,75 @@ def simulate_visits(name, persons_per_site, visits):
 
 
 @pytest.mark.lengthy
+@pytest.mark.parametrize("options", [{}, {"model": "glm"}, {"inputs": ["age"]}, {"model": "statistics"}], ids=str)
+@pytest.mark.parametrize("name", ["ID", "resident_id", "childid"])
+def test_an_identifier_that_repeats_a_few_times_is_the_person(name, options):
+    settings = fedbucket.new(simulate_visits(name, 17, 5), target="died", **options).settings
+    assert settings.table.person == name
+    assert name not in settings.table.columns
+    assert settings.guarantee.unit == "person"
+
+
+def simulate_panel(name, persons=200):
+    """Return rows that are sorted by identifiers with gaps. Each person has one to five rows, and a fixed sex."""
+    random = np.random.default_rng(0)
+    person = np.repeat(np.arange(persons), random.integers(1, 6, persons))
+    identifiers = np.sort(random.choice(np.arange(1, 2 * persons), persons, replace=False))
+    columns = {name: identifiers[person], "sex": random.choice(["f", "m"], persons)[person]}
+    return pd.DataFrame(
+        columns | {"age": random.normal(60, 9, len(person)), "died": random.integers(0, 2, len(person))}
+    )
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("name", "is_shuffled"), [("childid", True), ("mom", False)])
+def test_random_sites_keep_a_persons_rows_together(tmp_path, name, is_shuffled):
+    frame = simulate_panel(name)
+    frame = frame.sample(frac=1, random_state=0) if is_shuffled else frame
+    frame.to_csv(tmp_path / "rows.csv", index=False)
+    run_successfully("new", tmp_path / "study", "--from", tmp_path / "rows.csv", "--sites", 12, "--target", "died")
+    assert f'person = "{name}"' in (tmp_path / "study/federation.toml").read_text()
+    sites = [pd.read_csv(file) for file in (tmp_path / "study").glob("*/site-*.csv")]
+    assert sum(site[name].nunique() for site in sites) == 200
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("form", ["L-{:05}", "{}"])
+def test_a_footnote_does_not_hide_the_person(tmp_path, form):
+    frame = simulate_panel("loanid")
+    frame["loanid"] = frame.loanid.map(form.format)
+    frame.to_csv(tmp_path / "south.csv", index=False)
+    (tmp_path / "north.csv").write_text(frame.to_csv(index=False) + "Source: finance department,,,\n")
+    study = fedbucket.new({site: tmp_path / f"{site}.csv" for site in ("north", "south")}, target="died")
+    assert study.settings.table.person == "loanid"
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("name", ["lipid", "paid", "mother"])
+def test_a_measurement_is_no_person_whatever_its_name(name):
+    values = np.random.default_rng(1).normal(200, 40, 1200).round()
+    table = propose(simulate("drug").assign(drug=1, **{name: values.astype(int)})).settings.table
+    assert table.person is None
+    assert table.columns[name].kind == "numeric"
+
+
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("name", "persons_per_site", "visits", "options"),
     [
-        ("ID", 17, 5, {}),
-        ("ID", 17, 5, {"model": "glm"}),
-        ("ID", 17, 5, {"inputs": ["age"]}),
         ("ID", 12, 20, {"model": "glm", "inputs": ["age"]}),
+        ("childid", 40, 12, {}),
+        ("childid", 40, 5, {"inputs": ["childid", "age"]}),
+        ("Pig", 24, 12, {"model": "glm", "inputs": ["age"], "privacy": False}),
         ("Pig", 24, 12, {"model": "glm", "inputs": ["age"]}),
-        ("Pig", 24, 12, {"model": "glm", "inputs": ["age"], "privacy": True}),
     ],
     ids=str,
 )
-def test_an_unused_identifier_that_repeats_gets_one_warning(name, persons_per_site, visits, options):
+def test_a_doubtful_identifier_that_repeats_needs_a_decision(name, persons_per_site, visits, options):
     sites = simulate_visits(name, persons_per_site, visits)
-    study = fedbucket.new(sites, **{"target": "died", "privacy": False, **options})
-    assert study.settings.table.person is None
-    assert read_notices(study, name).count(f"up to {visits} rows per value") == 1
+    with pytest.raises(fedbucket.FedbucketError, match=f"person.*'{name}'.* up to {visits} rows per value"):
+        fedbucket.new(sites, target="died", **options)
+    assert fedbucket.new(sites, target="died", person="", **options).settings.table.person is None
 
 
 @pytest.mark.lengthy
@@ -191,8 +243,11 @@ def test_a_dictionary_refuses_a_person_as_an_input(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_a_category_overrules_a_persons_name():
-    study = propose(simulate("patient_id"), inputs=["patient_id", "age"], categories=["patient_id"])
+def test_a_category_with_a_persons_name_needs_a_decision():
+    options = {"inputs": ["patient_id", "age"], "categories": ["patient_id"]}
+    with pytest.raises(fedbucket.FedbucketError, match="looks like an identifier"):
+        propose(simulate("patient_id"), **options)
+    study = propose(simulate("patient_id"), person="", **options)
     assert len(study.settings.table.columns["patient_id"].levels) == 40
 
 

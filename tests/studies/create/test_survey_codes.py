@@ -330,7 +330,7 @@ def test_a_members_erased_point_is_named_beside_another_difference(drafts):
 def test_statistics_name_a_learned_range_and_keep_their_warnings_in_json(drafts):
     drafts.from_files([*range(40), *[np.nan] * 20], options="--target x --task regression", files="abc")
     text = drafts.parties.run("parent", "statistics study --means")
-    assert "are of values clipped to a learned range" in text
+    assert "Mean, clipped at" in text
     printed = drafts.parties.run("parent", "statistics study --means --json")
     notices = json.loads(printed[printed.index("{") :])["notices"]
     assert any("were left out" in notice["sentence"] for notice in notices)

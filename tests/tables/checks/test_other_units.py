@@ -103,15 +103,15 @@ def test_approve_shows_quartiles_and_the_sheet_does_not(tmp_path):
 
 @pytest.mark.lengthy
 def test_local_results_name_doubtful_columns_without_their_cells(tmp_path):
-    north = {"days": np.where(ROWS < 9, 365243, ROWS), "sex": ROWS // 100, "age": ROWS % 50, "died": ROWS % 2}
+    north = {"days": np.where(ROWS < 9, 0, 900 + ROWS % 70), "sex": ROWS // 100, "age": ROWS % 50, "died": ROWS % 2}
     study = draft_study(tmp_path, [north, north | {"sex": north["sex"] + 1}], RegressionRequest(), target="died")
-    assert "365243" in join_notices(study.notices)
+    assert "repeats 0" in join_notices(study.notices)
     study.trial.write()
     run, _ = run_federation(tmp_path / "study/federation.toml", tmp_path / "run", simulate=True)
     (notice,) = [entry for entry in json.loads(run.summary.read_text())["notices"] if "misread" in entry["sentence"]]
     assert notice["sentence"].startswith("'days' and 'sex' may")
     assert "may be misread" in run.report.read_text()
-    assert "365243" not in run.report.read_text()
+    assert "repeats 0" not in run.report.read_text()
 
     for _ in range(2):  # the second call finds the study finished, and checks no site
         output = fedbucket("statistics", "study/federation.toml", "--counts", cwd=tmp_path).stdout

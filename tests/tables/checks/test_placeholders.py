@@ -52,7 +52,7 @@ def test_five_rows_of_a_sampled_column_are_found(tmp_path, name, code):
     columns[name][1:6] = code
     study = draft_study(tmp_path, [columns])
     remedy = f'`missing = ["{code}"]` in [file.columns.{name}]'
-    assert remedy in join_notices(study.notices)
+    assert f"missing values: {code} in {name!r}" in join_notices(study.notices)
 
     def list_doubts(**declared):
         source = Source.of(tmp_path / "site0.csv", FileFormat(columns={name: declared}))
@@ -65,7 +65,7 @@ def test_five_rows_of_a_sampled_column_are_found(tmp_path, name, code):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("rows", [600, 4000], ids=["all rows surveyed", "sampled"])
-def test_usual_codes_warn_in_typical_columns_and_real_extremes_do_not(tmp_path, rows):
+def test_usual_codes_are_found_in_typical_columns_and_real_extremes_are_not(tmp_path, rows):
     generator = np.random.default_rng(0)
     coded = {
         "born": ((np.datetime64("1940-01-01") + generator.integers(0, 22_000, rows)).astype(str), "1900-01-01"),
@@ -78,10 +78,11 @@ def test_usual_codes_warn_in_typical_columns_and_real_extremes_do_not(tmp_path, 
     columns |= {"income": generator.choice(brackets, rows), "y": generator.integers(0, 2, rows)}
     study = draft_study(tmp_path, [columns], target="y")
     at_site = " ".join(assess(Source.of(tmp_path / "site0.csv", None), study.settings.table).doubts)
-    for warnings in (join_notices(study.notices), at_site):
-        for _, code in coded.values():
-            assert f'missing = ["{code}"]' in warnings
-        assert "30000" not in warnings
+    drafted = join_notices(study.notices)
+    for name, (_, code) in coded.items():
+        assert f'missing = ["{code}"]' in at_site
+        assert f"{code} in {name!r}" in drafted
+    assert "30000" not in drafted + at_site
 
 
 @pytest.mark.parametrize(

@@ -250,16 +250,6 @@ def test_generic_identifier_is_the_person_column(tmp_path, column):
     assert propose([write(tmp_path / "a.csv", [column, "age", "y"], rows)]).table.person == column
 
 
-@pytest.mark.parametrize(("repeats", "person", "warns"), [(8, None, True), (1, None, False), (8, "", False)])
-def test_unused_repeating_identifier_warns(tmp_path, repeats, person, warns):
-    """With `person=""`, the user has declined a person column, and so needs no warning."""
-    rows = rows_with_repeated_ids(rows_per_id=repeats)
-    files = [write(tmp_path / name, ["mother_id", "age", "y"], rows) for name in ("a.csv", "b.csv")]
-    doubt = propose(files, person=person).doubtful.get("mother_id", "")
-    has_warning = "up to 8 rows" in doubt
-    assert has_warning == warns
-
-
 @pytest.mark.parametrize(("rare", "kind"), [(1, "category"), (731, "numeric")])
 def test_rare_flag_is_a_category_but_a_rare_number_is_not(tmp_path, rare, kind):
     rows = []

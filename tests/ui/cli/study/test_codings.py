@@ -100,12 +100,18 @@ def test_a_rare_level_is_no_other_coding(first, second, differ):
 
 
 @pytest.mark.parametrize(
-    ("options", "status"), [("--target died", 0), ("--target died --model glm", 1), ("--time days --event died", 1)]
+    ("options", "status", "words"),
+    [
+        ("--target died", 0, "missing values: 9 in 'died'"),
+        ("--target died --model glm", 0, "missing values: 9 in 'died'"),
+        ("--target died --task classification", 0, "'died' has 9, which may mean a missing value"),
+        ("--time days --event died", 1, "'died' has 9, which may mean a missing value"),
+    ],
 )
-def test_a_missing_code_in_the_outcome_is_named(sites, options, status):
+def test_a_missing_code_in_the_outcome_is_named(sites, options, status, words):
     for frame in sites.values():
         frame.loc[:14, "died"] = 9
-    assert "'died' has 9, which may mean a missing value" in create(sites, options, status)
+    assert words in create(sites, options, status)
 
 
 def test_a_site_is_warned_of_its_codes_but_not_refused(sites):
@@ -150,7 +156,7 @@ def test_one_code_is_found_in_a_sampled_column(sites):
     large = pd.concat([sites["hill"]] * 10, ignore_index=True)
     large["days"] += large.index / 10_000
     large.loc[1, "days"] = 9_999_999
-    assert '["9999999"]' in create(sites | {"hill": large}, "--target died")
+    assert "9999999 in 'days'" in create(sites | {"hill": large}, "--target died")
 
 
 @pytest.mark.parametrize(

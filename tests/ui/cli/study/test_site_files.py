@@ -117,7 +117,6 @@ def test_new_declares_each_file_and_names_clients_by_their_folders():
     ("column", "change", "advice"),
     [
         ("glucose", in_mg_per_dl, "factor"),
-        ("weight", with_missing_code, 'missing = ["-999"]'),
         ("weight", as_code, "category"),
         ("sex", lambda cell: cell[0], "levels"),
         ("seen", lambda cell: f"01/{month_of(cell)}/2024", 'date_format = "%d/%m/%Y"'),
@@ -130,6 +129,11 @@ def test_new_flags_a_column_that_may_be_misread(column, change, advice):
     (line,) = (line for line in warnings if "cannot be extrapolated" not in line)
     assert repr(column) in line
     assert advice in line
+
+
+def test_new_declares_a_missing_code():
+    cli("new", "study", "--from", write(), write("south.csv", weight=with_missing_code))
+    assert 'missing = ["-999"]' in CLIENT.with_stem("south").read_text()
 
 
 @pytest.mark.parametrize("declarations", ["", '\n[file]  # ours\nmissing = ["?"]\n[file.columns.sex]\nname = "sex"\n'])
