@@ -13,10 +13,10 @@ import statsmodels.formula.api as smf
 import fedbucket
 from fedbucket.client.consortium.bindings import find_bound_table, list_changes, observe_table
 from fedbucket.client.consortium.own_codes import with_own_codes
-from fedbucket.protocol import keys
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_client
 from fedbucket.studies.members.member_access import open_member
+from tests.support.studies.cardio import approve, finish
 from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy
@@ -71,23 +71,6 @@ def form_consortium(root, sites, options="--no-privacy"):
     seen = {site: parties.run(site, f"{join} --id {site} --data {FILES[form]}") for site, form in sites.items()}
     parties.parent("admit " + " ".join(str(parties.card(site)) for site in sites))
     return parties, seen
-
-
-def approve(parties, site, study, status=0):
-    parties.parent("parent run --once")
-    parties.run(site, "client run client.toml --once")
-    line = f"approve client.toml --study {study} --yes --fingerprint {parties.members.fingerprint}"
-    return parties.run(site, line, status)
-
-
-def finish(parties, sites, study):
-    for _ in range(40):
-        parties.parent("parent run --once")
-        if any(parties.store.list(str(keys.Finished(f"cardio.{study}")))):
-            return
-        for site in sites:
-            parties.run(site, "client run client.toml --once")
-    raise AssertionError(f"{study} did not finish")
 
 
 def fit_pooled(frame):

@@ -7,7 +7,7 @@ import pandas as pd
 import pyreadstat
 import pytest
 
-from tests.end_to_end.test_codes import approve, finish
+from tests.support.studies.cardio import approve, finish
 from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy

@@ -7,7 +7,7 @@ from fedbucket.tables.formats.normalising import fold_text
 from fedbucket.tables.formats.value_labels import may_mean_no_answer
 from fedbucket.tables.rows.labelled_numbers import ABOVE, BELOW, read_stated_amount
 
-_AMOUNT = r"(?P<amount>[$€£]?-?\d+(?:[.,]\d+)*+|[^\W\d]++)"
+_AMOUNT = r"(?P<amount>[$€£]?-?(?>\d+(?:[.,]\d+)*)|[^\W\d]++)"
 _UNIT = r"(?: ?(?:%|[^\W\d][\w/.]*+)){0,3}"  # such as "years of age" or "ml/min"
 _BEYOND = f"(?:{ABOVE}|{BELOW})"
 _OPEN_AFTER = rf"(?: ?\+| ?plus| (?:or|and|&|oder|und|ou|et|o|y) {_BEYOND}\b)"
