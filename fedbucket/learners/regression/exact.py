@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.cox import partial_likelihood
 from fedbucket.learners.regression.design import SITE, Design, pack_symmetric, packed_size, unpack_symmetric
+from fedbucket.learners.regression.leverage import corrects_leverage, sum_corrected_meat
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.outsiders import Outsiders, find_pinned
 from fedbucket.learners.regression.state import ExactState, FitCounts, LastStep
@@ -93,6 +94,7 @@ class ExactLearner(SumLearner):
             self._standardised_columns.append(study.table.target)
         # Robust and clustered standard errors need the "meat" of the sandwich covariance (see `_LikelihoodSums`).
         self._has_meat = bool(study.table.person or study.table.regression.robust)
+        self._corrects_leverage = corrects_leverage(study.table)
         self._withholds_aliased = study.table.regression.version >= WITHHOLDING_VERSION
 
     @cached_property
@@ -108,7 +110,10 @@ class ExactLearner(SumLearner):
         return tuple(SumRound(kind, DIGITS * size, share=equal_share) for kind, size in sizes)
 
     def initial_state(self) -> State:
-        return model_tensors(self._design, is_noised=False) | {
+        tensors = model_tensors(self._design, is_noised=False)
+        if self._corrects_leverage:
+            tensors["fit.inverse"] = np.zeros((self._term_count, self._term_count))
+        return tensors | {
             "fit.accepted": np.zeros(self._term_count),
             "fit.last": np.zeros(len(LastStep._fields)),
             "fit.is_centred": np.zeros(1),
@@ -223,6 +228,8 @@ class ExactLearner(SumLearner):
             goodness += self._sum_goodness(state, chunk, responses[chunk_rows], chunk_likelihood)
             if self._table.person:
                 np.add.at(person_scores, persons[chunk_rows], scores)
+            elif self._corrects_leverage and ExactState(state).fitted_rounds:
+                meat += sum_corrected_meat(self._design, ExactState(state), chunk.values, responses[chunk_rows])
             elif self._has_meat:
                 meat += scores.T @ scores
 
@@ -333,6 +340,8 @@ class ExactLearner(SumLearner):
         else:
             blocking_terms = aliased
         updates["model.goodness"] = sums.goodness
+        if self._corrects_leverage:
+            updates["fit.inverse"] = inverse
 
         # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation:
         # the information weights each row by its fitted variance, which tends to 0 if the row is predicted perfectly.

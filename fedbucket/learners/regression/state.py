@@ -70,6 +70,7 @@ class ExactState(RegressionState):
     """The state of a fit without noise."""
 
     accepted_coefficients = TensorField("fit.accepted")  # the coefficients with the best likelihood so far
+    inverse_information = TensorField("fit.inverse")  # (terms, terms): of the last step; only if `corrects_leverage`
     is_centred = Scalar("fit.is_centred")  # 1 once the columns' means are known
 
     @property

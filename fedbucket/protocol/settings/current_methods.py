@@ -22,6 +22,7 @@ from fedbucket.protocol.settings.tables.models import (
     REGRESSIONS,
 )
 from fedbucket.protocol.settings.tables.regression import (
+    LEVERAGE_VERSION,
     NEWEST_PRIOR,
     NEWEST_PRIVATE_VERSION,
     WITHHOLDING_VERSION,
@@ -44,7 +45,8 @@ TABLE_VERSIONS = (
 VERSIONS = (*TABLE_VERSIONS, "strategy.tuning_version", "train.fedavg_version", "train.shared_moments")
 """The settings that only select a version of a method."""
 _PRIORS = tuple(f"table.{model}.prior" for model in REGRESSIONS)
-METHOD_SETTINGS = (*VERSIONS, *_PRIORS, "train.moment_weights")
+_ROBUST = "table.glm.robust"
+METHOD_SETTINGS = (*VERSIONS, *_PRIORS, _ROBUST, "train.moment_weights")
 """The versions, and the choices whose default in a draft differs from that in the published JSON."""
 
 _TABLE_VERSION = 2
@@ -75,6 +77,14 @@ def drop_table_methods(content: dict[str, Any]) -> None:
     for path in _PRIORS:
         if find_setting(content, path) == NEWEST_PRIOR:
             delete_setting(content, path)
+    if _models_independent_counts(content) and find_setting(content, _ROBUST) is True:
+        delete_setting(content, _ROBUST)
+
+
+def _models_independent_counts(content: Mapping[str, Any]) -> bool:
+    """Return whether a draft is a Poisson regression without persons, by which its errors would be clustered."""
+    is_poisson = find_setting(content, "table.glm.family") == "poisson"
+    return is_poisson and find_setting(content, "table.model") == "glm" and not find_setting(content, "table.person")
 
 
 def _fill_training_methods(content: dict[str, Any]) -> None:
@@ -105,6 +115,8 @@ def _fill_table_methods(content: dict[str, Any], is_private: bool) -> None:
         section.setdefault("holdout", "secret")
     if section.get("task") == "regression":
         set_defaults(content, {"table.validation.version": UNCLIPPED_VERSION})
+    if not is_private and _models_independent_counts(content):  # real counts vary more than the model assumes
+        set_defaults(content, {"table.glm.version": LEVERAGE_VERSION, _ROBUST: True})
     for model in REGRESSIONS:  # a statistics study may keep such a section
         if isinstance(section.get(model), dict):
             section[model].setdefault("version", _choose_regression_version(section[model], is_private))

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from fedbucket.learners.prediction.coefficients import WARNING, WEIGHTED_ROWS, format_first_names
+from fedbucket.learners.regression.leverage import corrects_leverage
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.extreme_sites import warn_of_extreme_sites
@@ -130,8 +131,8 @@ def _warn_of_short_follow_up(model: RegressionModel) -> Iterator[Notice]:
 
 
 def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
-    """Warn if the counts vary more than a Poisson model assumes, or if the study did not measure their dispersion."""
-    remedy = "Pass --robust to `fedbucket new`, or set robust = true."
+    """Warn of the dispersion in a study without robust errors: an earlier release's, or one that has declined them."""
+    remedy = "Repeat the study: a new one has robust errors, unless it sets robust = false."
     if model.table.regression.version == 1:
         yield Notice(
             "narrow-intervals",
@@ -291,7 +292,8 @@ def _describe_exact(model: RegressionModel) -> Iterator[str]:
     if table.person and not table.has_only_curves:
         yield f"Standard errors are clustered by {table.person} ({model.tensors.counts.persons:.0f} persons)."
     elif table.regression.robust:
-        yield "Standard errors are robust (sandwich, HC0)."
+        estimator = "HC3" if corrects_leverage(table) else "HC0"
+        yield f"Standard errors are robust (sandwich, {estimator})."
     if table.person and table.survival:
         yield "The curves' intervals take a person's rows as independent."
     yield EXACT_SUMS

@@ -69,7 +69,12 @@ OPTIONS = (
         "With --no-privacy: add each site's own estimate of the main input, a random-effects summary and I².",
         type=bool,
     ),
-    Option("--robust", "robust", "Robust (sandwich) standard errors, which a private fit always has.", type=bool),
+    Option(
+        "--robust",
+        "robust",
+        "Robust (sandwich) standard errors, which a private or a Poisson fit has by default.",
+        type=bool,
+    ),
     Option(
         "--event-rate",
         "event_rate",

@@ -21,6 +21,7 @@ PRIVATE_ROUNDS = 25  # the coverage of the confidence intervals was measured wit
 EXACT_ROUNDS = 15  # most exact fits converge in half as many, but one very strong input needs these
 NEWEST_PRIVATE_VERSION = 3  # the newest `Regression.version` that changes a private fit
 WITHHOLDING_VERSION = 4  # from this version on, an exact fit gives no estimate for collinear terms, instead of failing
+LEVERAGE_VERSION = 5  # from this version on, an exact Poisson fit corrects its robust errors for the rows' leverage
 MAX_STEPS = 50  # the largest number of time points in a survival model's grid
 AUTO: Final = "auto"
 NEWEST_PRIOR: Final = "cauchy"
@@ -35,13 +36,14 @@ def needs_site_penalty(section: Mapping[str, Any], is_private: bool) -> bool:
 class Regression(Document):
     """What generalised linear models and survival models have in common."""
 
-    version: Literal[1, 2, 3, 4] = Field(1, exclude_if=lambda version: version == 1)
+    version: Literal[1, 2, 3, 4, 5] = Field(1, exclude_if=lambda version: version == 1)
     """The version of the fitting method:
 
     1. A private fit weights rows by their inputs, and is biased unless the model is exactly right.
     2. A private fit estimates the fit of the pooled rows. An exact fit adds deviance, AIC and dispersion.
     3. A private fit of a number or a count allows for a long tail.
     4. An exact fit gives no estimate for collinear terms, instead of failing.
+    5. An exact Poisson fit corrects its robust errors for small samples (HC3), unless they are clustered by person.
     """
     inputs: tuple[Text, ...] | None = Field(None, exclude_if=absent_unless_used)
     """The columns that get coefficients, each as NAME or log(NAME); None takes all."""
@@ -63,7 +65,7 @@ class Regression(Document):
     prior: Literal["normal", "cauchy"] = Field("normal", exclude_if=lambda prior: prior == "normal")
     """The prior by which a private fit shrinks a slope without an interval."""
     robust: bool = Field(default=False, exclude_if=lambda robust: not robust)
-    """Whether an exact fit has sandwich standard errors. A private fit always has them."""
+    """Whether an exact fit has sandwich standard errors. A private fit always has them, and a new Poisson fit too."""
     ridge: Ridge = 0.0
     """λ: λ/2 times the squared coefficients is subtracted from the log-likelihood, with numbers standardised."""
 
