@@ -23,7 +23,7 @@ from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.prediction.explanation import Explanation
 from fedbucket.learners.prediction.frames import open_as_file
 from fedbucket.learners.prediction.input_check import UsualShares
-from fedbucket.learners.prediction.table_model import TableModel, check_tensors
+from fedbucket.learners.prediction.table_model import AVERAGE_SITE_CODES, TableModel, check_tensors
 from fedbucket.learners.results.stored_notices import store_notices
 from fedbucket.protocol.absences import MissingSites
 from fedbucket.protocol.errors import InvalidTensorFile
@@ -41,9 +41,6 @@ if TYPE_CHECKING:
 _ASSUMED_DISTINCT_VALUES = 100  # the assumed distinct values of a numeric column, as for an age in years
 _FEW_COMBINATIONS = 10_000  # below this many combinations of input values, many rows probably have identical inputs
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
-# The codes of the notices that predictions are for the average site. These notices are not results of the study.
-# "average-site" is only a remark, whereas "mean-intercept" is a warning.
-_AVERAGE_SITE_CODES = ("average-site", "mean-intercept")
 _SIGNIFICANT_SITE_EFFECT = 6.0  # in standard errors; this is strict because those errors are underestimated
 _LARGE_SITE_EFFECT = 0.4  # in log-odds, in log rate, or in standard deviations of the target
 _AGREEMENT_TOLERANCE = 0.1  # the relative difference up to which two estimates of the average agree
@@ -137,6 +134,10 @@ class AdditiveTableModel(TableModel):
     def sites(self) -> tuple[str, ...]:
         return tuple(self.predictor.site_effects)
 
+    @property
+    def site(self) -> str | None:
+        return self.predictor.site
+
     def at_site(self, client: str) -> TableModel:
         if not self.sites:
             return self
@@ -150,7 +151,7 @@ class AdditiveTableModel(TableModel):
         return replace(self, predictor=self.predictor.at_site(client), notices=tuple(notices), warnings=())
 
     def _list_study_notices(self) -> list[Notice]:
-        return [notice for notice in self.notices if notice.code not in _AVERAGE_SITE_CODES]
+        return [notice for notice in self.notices if notice.code not in AVERAGE_SITE_CODES]
 
     @property
     def averages(self) -> tuple[float, ...] | None:

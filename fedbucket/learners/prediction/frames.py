@@ -1,8 +1,9 @@
 """Convert a data frame to the text that a CSV file would hold, so that the same code parses frames and files."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import date, datetime, time
+from itertools import islice
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import numpy as np
 
 from fedbucket.extras import require_extra
 from fedbucket.files import private_scratch
+from fedbucket.learners.prediction.site_column import SAMPLED_ROWS, choose_site_column, list_other_columns
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.protocol.settings.file_format import NEWEST_READING
@@ -70,8 +72,8 @@ def open_as_file(table: Any, argument: str) -> Iterator[str | Path]:
             raise TaskError(str(error).replace(str(scratch / argument), argument)) from None
 
 
-def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
-    """Return the values of each of the model's inputs, from a pandas frame, an Arrow stream or a mapping."""
+def as_mapping(frame: Any) -> Any:
+    """Return a pandas frame, an Arrow stream or a mapping as columns by label. A stream can be read only once."""
     # A pandas frame can be an Arrow stream too. It has `keys`, and is handled by the next branch.
     is_arrow_stream = hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema")
     if is_arrow_stream and not hasattr(frame, "keys"):
@@ -84,7 +86,29 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
         frame = frame.reset_index(index_names)
     if not hasattr(frame, "keys"):
         raise TaskError(f"expected a data frame or a dict of columns, got {type(frame).__name__}")
+    return frame
 
+
+def read_site_column(table: Table, frame: Any, identify: Callable[[str], str | None]) -> tuple[str, list[str]] | None:
+    """Return the name and the cells of the column that names each row's site, in a frame from `as_mapping`."""
+    labels = list(frame.keys())
+    names = [str(label) for label in labels]
+    columns = {name: frame[labels[names.index(name)]] for name in list_other_columns(table, names)}
+    columns = {name: values for name, values in columns.items() if not _is_scalar(values)}
+    samples = {name: list(map(_format_cell, islice(values, SAMPLED_ROWS))) for name, values in columns.items()}
+    name = choose_site_column(samples, identify)
+    if name is None:
+        return None
+    return name, list(map(_format_cell, _list_values(columns[name])))
+
+
+def _is_scalar(values: Any) -> bool:
+    return isinstance(values, str) or not hasattr(values, "__len__")
+
+
+def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
+    """Return the values of each of the model's inputs."""
+    frame = as_mapping(frame)
     labels = list(frame.keys())
     names = _name_columns(table, labels)
     missing = [name for name in table.inputs if name not in names]
@@ -96,8 +120,7 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
 
     columns = {name: frame[labels[names.index(name)]] for name in table.inputs}
     for name, values in columns.items():
-        is_scalar = isinstance(values, str) or not hasattr(values, "__len__")
-        if is_scalar:
+        if _is_scalar(values):
             raise TaskError(f"expected a sequence of values for {name!r}, got a single value: put it in a list")
     return {name: _list_values(values) for name, values in columns.items()}
 

@@ -1,18 +1,21 @@
 """Scoring a table file into CSV, block by block."""
 
 import csv
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TextIO
 
 import numpy as np
 
 from fedbucket.learners.prediction.input_check import InputCheck
+from fedbucket.learners.prediction.site_column import find_client, find_file_column
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.made_up import MARK_COLUMN
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.visible import escape_formulas
+from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.formats.sources import with_reading
+from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.parsing import read_blocks_to_score
 
 
@@ -30,11 +33,14 @@ class _LineFeedStream:
         return self._out.write(row.removesuffix("\r\n") + "\n")
 
 
-def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], out: TextIO) -> InputCheck:
+def write_predictions(
+    model: TableModel, path: str | Path, keep: Sequence[str], out: TextIO, is_one_site: bool = False
+) -> InputCheck:
     """Write one CSV row per row of the table at `path`, and return the counts of its unusable cells.
 
     Args:
         keep: columns of the table to copy in front of the predictions.
+        is_one_site: whether the user has named the site of all rows. Otherwise a column of the table may name them.
 
     Raises:
         TaskError: the file is not a table, or lacks a column.
@@ -52,9 +58,8 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
     writer = csv.writer(_LineFeedStream(out))
     check = model.start_input_check()
     writer.writerow(escape_formulas([*keep, *names]))
-    for block, kept_columns in read_blocks_to_score(path, model.table, keep):
-        outputs = model.score_block(block, check)  # shape (n, classes), or (n, 1) without classes
-        columns = [escape_formulas(cells) for cells in kept_columns.values()]
+    for outputs, kept_columns in _score_blocks(model, path, keep, check, is_one_site):
+        columns = [escape_formulas(kept_columns[name]) for name in keep]
         if model.classes:
             columns.append(escape_formulas(model.decide(outputs)))
         if model.table.encoder:  # a row that could not be embedded gets empty cells instead of "nan"
@@ -66,3 +71,18 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
             columns.append([True] * len(outputs))
         writer.writerows(zip(*columns, strict=True))
     return check
+
+
+def _score_blocks(
+    model: TableModel, path: str | Path, keep: Sequence[str], check: InputCheck, is_one_site: bool
+) -> Iterator[tuple[Floats, Block]]:
+    """Yield each block's outputs, shape (n, classes) or (n, 1), with at least the columns `keep` as written."""
+    site_column = find_file_column(path, model.table, model.sites)
+    verbatim = list(dict.fromkeys([*keep, site_column])) if site_column else keep
+    for block, written in read_blocks_to_score(path, model.table, verbatim):
+        if site_column and not is_one_site:
+            yield model.score_by_site(block, check, site_column, written[site_column]), written
+            continue
+        if site_column and {find_client(cell, model.sites) for cell in set(written[site_column])} - {None, model.site}:
+            check.add_overruled_sites(site_column, model.site or "the average site")
+        yield model.score_block(block, check), written

@@ -77,7 +77,8 @@ def present_case(
         outputs: the model's outputs for that case, as in a row of `TableModel.score_block`.
     """
     if any(map(math.isnan, outputs)):  # for example, a regression cannot take the logarithm of an exposure of 0
-        answer = Answer("This case has ", "no prediction", ": a value must be above 0.")
+        reason = ": a value must be above 0, and a category needs a level that the model has fitted."
+        answer = Answer("This case has ", "no prediction", reason)
         return CaseResult(answer, risks=(), explanation=None, drivers=())
     risks = tuple(_list_risks(model, names, outputs))
     drivers = tuple(_list_drivers(explanation, names, case)) if explanation else ()

@@ -247,7 +247,7 @@ def _render_case(name: str, model: TableModel, case: dict[str, str], source: Sou
     (only_block,) = read_blocks_to_score(source, model.table, verbatim=[])  # the case is its only row
     input_cells, _kept_cells = only_block
     row = parse_block(model.table.features, input_cells)
-    outputs_by_row = model.order_outputs(model.predictor.outputs(row))  # in the order of `model.classes`
+    outputs_by_row = model.score_parsed(row, model.start_input_check())
     outputs = outputs_by_row[0].tolist()
     case_result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
     encoded = b64encode(predictions.encode()).decode()  # for the page's download link
@@ -313,6 +313,8 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
         outputs = row[-output_count:]
         rounded_outputs = [f"{float(cell):.6g}" if cell else "" for cell in outputs]
         preview.append(leading_cells + rounded_outputs)
+    if check.site_column:
+        notes = [*notes, f"Each row is predicted for its site in the column {check.site_column!r}."]
     return render(
         "scores.html",
         name=name,

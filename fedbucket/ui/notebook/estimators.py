@@ -16,7 +16,8 @@ from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from fedbucket.learners.kinds import request_named
-from fedbucket.learners.prediction.frames import frame_blocks
+from fedbucket.learners.prediction.frames import frame_blocks, read_site_column
+from fedbucket.learners.prediction.site_column import find_client
 from fedbucket.learners.prediction.table_model import TableModel, list_site_warnings
 from fedbucket.protocol.errors import SettingsError, TaskError, UnusableInput
 from fedbucket.protocol.notices import Notice
@@ -29,7 +30,7 @@ from fedbucket.ui.notebook.arguments import require_supported_argument, reword_f
 from fedbucket.ui.notebook.creation import AllColumns, new
 from fedbucket.ui.notebook.estimator_state import dump_attributes, restore_attributes
 from fedbucket.ui.notebook.study import warn_caller, warn_of
-from fedbucket.wording import count, join_first_few, make_id
+from fedbucket.wording import count, join_first_few
 
 _HOW_TO_PASS_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
 _RESERVED_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
@@ -179,6 +180,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Return the probabilities of the model's classes, or its values as one column."""
         check_is_fitted(self)
         frame = self._read_inputs(X, reset=False)
+        if sites is None:
+            sites = self._read_sites(frame)
         # The check refuses a column whose values are mostly out of range, as that suggests a wrong unit of measurement.
         # One check covers all sites' rows, so that a single unusual site does not trigger it.
         check = self.model_.start_input_check()
@@ -201,6 +204,21 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         if notes:
             warn_caller(UserWarning("\n".join(notes)))
         return outputs
+
+    def _read_sites(self, frame: pd.DataFrame) -> list[str] | None:
+        """Return the cells of the column that names each row's site, if there is one."""
+        if not self.model_.sites:
+            return None
+
+        def identify(name: str) -> str | None:
+            client = self._find_client(name)
+            return client if client in self.model_.sites else None
+
+        site_column = read_site_column(self.model_.table, frame, identify)
+        if site_column is None:
+            return None
+        _, cells = site_column
+        return cells
 
     def _choose_models(self, sites: Any, row_count: int) -> Iterator[tuple[TableModel, NDArray[np.bool_]]]:
         """Yield each site's model with a mask of that site's rows, and warn of sites that the model does not know."""
@@ -238,10 +256,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         if key in ids:
             return ids[key]
         # `site` may already be an id. Also, `from_model` records no names, so try the ids that this name would get.
-        for spelling in (site, make_id(site), make_id(key)):
-            if spelling in self.model_.sites:
-                return spelling
-        return site
+        return find_client(site, self.model_.sites) or site
 
     @classmethod
     def _wrap(cls, model: TableModel) -> Self:
@@ -312,7 +327,12 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
     def predict(self, X: Any, sites: Any = None) -> NDArray[Any]:
         """Return the most probable label of each row."""
         probabilities = self.predict_proba(X, sites)
-        assert_all_finite(probabilities, input_name="probabilities")
+        unscored_rows = np.flatnonzero(np.isnan(probabilities).any(axis=1))
+        if len(unscored_rows):
+            raise UnusableInput(
+                f"X: the model cannot score {count(len(unscored_rows), 'row')}, first at position {unscored_rows[0]}. "
+                "Leave such rows out, or call predict_proba, which gives them NaN and warns of the reason"
+            )
         labels: NDArray[Any] = self.classes_[probabilities.argmax(axis=1)]
         return labels
 

@@ -15,7 +15,7 @@ from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.scoring import write_predictions
 from fedbucket.learners.prediction.site_format import complete_declaration, find_client_file, list_unapplied
-from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.learners.prediction.table_model import AVERAGE_SITE_CODES, TableModel
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.promise import omit_repeated_unit
@@ -113,7 +113,7 @@ def command(
             is_personalized = table_model.privacy == NOT_COVERED
             with replacing(out or scratch / "predictions", is_private=is_personalized) as temporary_file:
                 with temporary_file.open("w", encoding="utf-8", newline="") as file:
-                    check = write_predictions(table_model, rows, keep, file)
+                    check = write_predictions(table_model, rows, keep, file, is_one_site=client is not None)
                 # The inputs are checked while they are scored. If this raises, `replacing` discards the predictions.
                 if not allow_out_of_range and not is_read_as_in_training:
                     check.require_matching_values(str(table), _ALLOW_OUT_OF_RANGE, _suggest_remedy(table_model))
@@ -212,7 +212,11 @@ def _report(model: TableModel, check: InputCheck, out: Path | None) -> None:
     else:
         privacy = privacy.replace(", ", "; ")  # with commas, the line could be mistaken for a row of the CSV output
     lines = [headline, f"privacy: {privacy}"]
-    lines += [notice.line for notice in model.notices]
+    notices = list(model.notices)
+    if check.site_column:
+        lines.append(f"sites: from the column {check.site_column!r}")
+        notices = [notice for notice in notices if notice.code not in AVERAGE_SITE_CODES]
+    lines += [notice.line for notice in notices]
     lines += [Notice("unfamiliar-inputs", note).line for note in check.list_notes()]
     lines += [Notice("data-remark", summary).line for summary in check.summarise_usual()]
     click.echo(escape_invisible("\n".join(lines)), err=True)
