@@ -1,4 +1,4 @@
-"""Name the columns that may be misread in a local run's results.
+"""Stop a local run if a site seems to use another unit, and name the other doubtful columns in its results.
 
 The warnings themselves quote cells, so they appear only in the terminal. The sites are checked when a run starts, and
 the names are stored for a run that resumes.
@@ -9,11 +9,25 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from fedbucket.files import replacing
+from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
-from fedbucket.tables.checks.fitness import list_doubted_columns
+from fedbucket.tables.checks.fitness import list_doubted_columns, list_other_units
 from fedbucket.wording import series
+
+
+def require_same_units(table: Table | None, notes: Collection[str]) -> None:
+    """Raise RunStopped if the sites' preflight notes show that a column has another unit."""
+    if table is None or table.made_up:
+        return
+    names = list_other_units(table, notes)
+    if names:
+        raise RunStopped(
+            f"a site seems to use another unit for {series([repr(name) for name in names])}, so nothing was spent. "
+            "Declare the column's `factor` in that site's client.toml. If the units are the same, add "
+            "`same_unit = true` to the column in federation.toml"
+        )
 
 
 def record_doubtful_columns(table: Table | None, run: RunFolder, notes: Collection[str]) -> None:

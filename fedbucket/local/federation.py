@@ -26,7 +26,7 @@ from fedbucket.client.consent import bind_settings
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.local.delivery import MAX_ATTEMPTS, Delivery, Queue
 from fedbucket.local.disk_limit import DiskLimit
-from fedbucket.local.doubtful_columns import record_doubtful_columns
+from fedbucket.local.doubtful_columns import record_doubtful_columns, require_same_units
 from fedbucket.local.emulators.run_folder import EmulatedRun
 from fedbucket.local.executor import Executor, JobResult, cores, wait_for_any
 from fedbucket.local.notifying_store import NotifyingStore
@@ -135,6 +135,7 @@ class LocalFederation:
         settings = self._settings
         notes: list[str] = []
         weight_bytes = check_clients(self._pool, settings.roster, notes)
+        require_same_units(settings.table, notes)
         record_doubtful_columns(settings.table, self._run, notes)
         if self._has_test:
             self._pool.call("check_test_set")

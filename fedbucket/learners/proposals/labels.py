@@ -5,6 +5,7 @@ for one row, such as "patient".
 """
 
 from collections.abc import Collection
+from functools import partial
 from typing import Any
 
 from fedbucket.learners.proposals.request import Scope
@@ -25,18 +26,11 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
             refused, if the table does not use the column.
     """
     table = with_event(table, scope.event_level)
-    if not scope.labels and not scope.units and scope.noun is None:
+    if not scope.labels and not scope.units and not scope.same_units and scope.noun is None:
         return table
     content = table.model_dump(mode="json")
 
-    def find_column(name: str, field: str) -> dict[str, Any] | None:
-        """Return a column's settings in `content`; None if the column is available, but the table does not use it."""
-        column: dict[str, Any] | None = content["columns"].get(match_name(name, table.columns))
-        if column is None and name not in available:
-            examples = join_first_few([*available], _MAX_LISTED_COLUMNS)
-            raise RequestError(field, f"expected one of the columns ({examples}), got {name!r}")
-        return column
-
+    find_column = partial(_find_column, content["columns"], available)
     for name, label in scope.labels.items():
         column = find_column(name, field="labels")
         if column is not None:
@@ -46,10 +40,23 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
         if column is not None:
             _check_unit(name, column, unit)
             column["unit"] = unit
+    for name in scope.same_units:
+        column = find_column(name, field="same_units")
+        if column is not None and column["kind"] == "numeric":
+            column["same_unit"] = True
     if scope.noun is not None:
         content["noun"] = scope.noun
     field_by_setting = {"label": "labels", "unit": "units"}  # so that an error names the scope's field
     return build_table(content, field_by_setting)
+
+
+def _find_column(columns: dict[str, Any], available: Collection[str], name: str, field: str) -> dict[str, Any] | None:
+    """Return a column's settings; None if the column is available, but the table does not use it."""
+    column: dict[str, Any] | None = columns.get(match_name(name, columns))
+    if column is None and name not in available:
+        examples = join_first_few([*available], _MAX_LISTED_COLUMNS)
+        raise RequestError(field, f"expected one of the columns ({examples}), got {name!r}")
+    return column
 
 
 def _check_unit(name: str, column: dict[str, Any], unit: str) -> None:

@@ -40,6 +40,7 @@ class Scope:
         task: "classification" or "regression". None guesses the task from the target's values in the files.
         lists_all_columns: whether a program has listed every column as an input, so that the list overrules no guess
             about identifiers.
+        same_units: the columns that all sites are confirmed to have in one unit, however much their values differ.
     """
 
     target: str | None = None
@@ -53,6 +54,7 @@ class Scope:
     columns: Sequence[str] | None = None
     task: str | None = None
     lists_all_columns: bool = False
+    same_units: Sequence[str] = ()
 
     def matched_with(self, names: Collection[str]) -> "Scope":
         """Return the scope with its columns spelled as in `names`."""
@@ -71,6 +73,7 @@ class Scope:
             include=include,
             labels={match_name(name, names): label for name, label in self.labels.items()},
             units={match_name(name, names): unit for name, unit in self.units.items()},
+            same_units=[match_name(name, names) for name in self.same_units],
         )
 
 

@@ -8,6 +8,7 @@ import numpy as np
 from fedbucket.learners.prediction.coefficients import Coefficient, CurvePoint, Estimates, Ratio, format_first_names
 from fedbucket.learners.regression.life_table import Z95, LifeTable
 from fedbucket.learners.regression.model import RegressionModel
+from fedbucket.learners.regression.other_units import find_other_units
 from fedbucket.learners.regression.output.notes import SITE_LEVEL, list_notes
 from fedbucket.learners.regression.site_estimates import estimate_by_site
 from fedbucket.learners.regression.state import RegressionState
@@ -37,6 +38,10 @@ _REASONS_BY_CODE = {
     Withheld.INSEPARABLE: "it cannot be separated from site or from other inputs, as when it is constant within sites",
     Withheld.DEPENDS_ON_WITHHELD: "it depends on a term whose interval is withheld",
 }
+OTHER_UNIT = (
+    "a site seems to use another unit, as the sites' values differ eightfold. That site declares a `factor`. If the "
+    "units are the same, set `same_unit = true` for the column. Then repeat the study"
+)
 _REFRESH_HINT = "If a table changed in the last rounds, that can be the cause: repeat the study."
 _MORE_ROUNDS = "pass a larger --rounds, or `--set rounds=N` to `start`"
 _LARGEST_LOG = 700  # its exponential is still a finite float
@@ -57,7 +62,9 @@ def estimate(model: RegressionModel) -> Estimates:
 
     coefficients = () if problem else tuple(_list_coefficients(model))
     withheld_reason = None
-    within_sites = tuple(coefficient for coefficient in coefficients if coefficient.withheld != SITE_LEVEL)
+    within_sites = tuple(
+        coefficient for coefficient in coefficients if coefficient.withheld not in (SITE_LEVEL, OTHER_UNIT)
+    )
     if model.is_noised and within_sites and all(coefficient.withheld for coefficient in within_sites):
         withheld_reason = _explain_no_intervals(model.status, within_sites)
     goodness = model.goodness
@@ -154,6 +161,7 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
     estimates = transform @ fit.coefficients + fit.target_centre * intercept_indicator
     variances = np.einsum("ij,jk,ik->i", transform, fit.covariance, transform)  # the diagonal of T·Σ·Tᵀ
     errors = np.sqrt(np.maximum(variances, 0))
+    other_units = find_other_units(model)
 
     for term, value, error, code in zip(design.terms, estimates.tolist(), errors.tolist(), model.withheld, strict=True):
         is_intercept = not term
@@ -165,6 +173,10 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
         if design.is_site_level(term, model.is_noised) and code != Withheld.INSEPARABLE:
             withheld_reason = SITE_LEVEL
         has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
+        has_other_unit = any(factor.is_value and factor.column in other_units for factor in term)
+        if has_other_unit and withheld_reason != SITE_LEVEL and code != Withheld.INSEPARABLE:
+            withheld_reason = OTHER_UNIT
+            has_ratio = False
         coefficient = _make_coefficient(design.name_term(term), value, error, withheld_reason, has_ratio)
         conditions = [f"{column} = {origin}" for column, origin in design.list_conditions(term)]
         yield coefficient.model_copy(update={"applies_at": " and ".join(conditions) or None})

@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedbucket.extras import require_extra
-from fedbucket.local.doubtful_columns import record_doubtful_columns
+from fedbucket.local.doubtful_columns import record_doubtful_columns, require_same_units
 from fedbucket.local.emulators.placement import Placement
 from fedbucket.local.federation import create_ledgers
 from fedbucket.local.pool import Pool
@@ -49,6 +49,7 @@ def prepare_run(
         with Pool(federation, run) as pool:
             notes: list[str] = []
             check_clients(pool, settings.roster, notes)
+            require_same_units(settings.table, notes)
             record_doubtful_columns(settings.table, run, notes)
             if federation.local.test is not None:
                 pool.call("check_test_set")

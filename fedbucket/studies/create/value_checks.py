@@ -1,11 +1,13 @@
 """Add what `fedbucket new --from` learns from all values of its files: typical sizes, classes and placeholders."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import Table
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.coding_doubts import describe_placeholders
-from fedbucket.tables.checks.typical_sizes import propose_typical_sizes
+from fedbucket.tables.checks.typical_sizes import find_other_unit, format_size, propose_typical_sizes
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few
@@ -17,6 +19,19 @@ def add_typical_sizes(proposal: SchemaProposal, checked: Sequence[Checked]) -> S
         return proposal
     sizes = propose_typical_sizes(proposal.table, checked)
     return replace(proposal, table=proposal.table.model_copy(update={"typical_sizes": sizes}))
+
+
+def require_same_units(table: Table, checked: Mapping[str, Checked]) -> None:
+    """Raise RequestError if a column seems to have another unit at some site, given each site's counts."""
+    findings = []
+    for name in table.columns:
+        profiles = {client: site.profiles[name] for client, site in checked.items() if name in site.profiles}
+        sizes = [f"{format_size(size)} in {place}" for place, size in find_other_unit(name, table, profiles).items()]
+        if sizes:
+            findings.append(f"{name!r} is typically about {', but '.join(sizes)}")
+    if findings:
+        remedy = "If the units differ, convert the file. If they are the same, confirm each column with this option"
+        raise RequestError("same_units", f"is missing: {'; '.join(findings)}. {remedy}")
 
 
 def add_class_rows(proposal: SchemaProposal, checked: Sequence[Checked]) -> SchemaProposal:

@@ -1,10 +1,12 @@
 """Propose `table.typical_sizes`, and compare a site's values with them and with the study's time grid.
 
-The coordinator chooses both, so a difference is only a local warning. A refusal would let it probe a site's values.
+The coordinator chooses both, so a deployed site only warns of a difference. A refusal would let the coordinator probe
+its values. `fedbucket new` and a local run have all the files, and stop.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 
 from fedbucket.protocol.settings import Numeric, Table
 from fedbucket.protocol.settings.fields import LARGEST, SMALLEST
@@ -16,7 +18,8 @@ from fedbucket.wording import format_compact
 
 _MIN_PROPOSED_ROWS = 100
 _MIN_NONZERO_ROWS = 10
-_DOUBTFUL_FACTOR = 8
+OTHER_UNIT_FACTOR = 8
+OTHER_SIZE = "is typically about"  # follows a column's name in the warning about its size
 
 
 def propose_typical_sizes(table: Table, sites: Sequence[Checked]) -> dict[str, float]:
@@ -61,15 +64,44 @@ def describe_other_unit(name: str, table: Table, profile: NumberProfile) -> str 
     return f"{findings}: if the units differ, declare a `factor` in {column_heading(name)}"
 
 
+def find_other_unit(name: str, table: Table, profiles: Mapping[str, NumberProfile]) -> dict[str, float]:
+    """Return the sizes of two sites that seem to use different units, or of one that differs from the typical size.
+
+    Two sites are compared too, because the typical size can lie between theirs. The result is empty without a finding.
+    """
+    column = table.columns[name]
+    if not isinstance(column, Numeric) or column.same_unit:
+        return {}
+    distinct_values = {value for profile in profiles.values() for value in profile.extremes}
+    sizes = {site: size for site, profile in profiles.items() if (size := measure_size([profile], _MIN_NONZERO_ROWS))}
+    if len(distinct_values) > MAX_SCALE_POINTS:
+        for smaller, larger in pairwise(sorted(sizes, key=sizes.__getitem__)):
+            if sizes[larger] >= OTHER_UNIT_FACTOR * sizes[smaller]:
+                return {smaller: sizes[smaller], larger: sizes[larger]}
+    typical = table.typical_sizes.get(name)
+    for site, size in sizes.items():
+        if typical is not None and _differs_eightfold(size, typical):
+            return {site: size, "the study": typical}
+    return {}
+
+
+def format_size(size: float) -> str:
+    """Return a size with two significant digits."""
+    return format_compact(float(f"{size:.2g}"))
+
+
+def _differs_eightfold(size: float, typical: float) -> bool:
+    return not typical / OTHER_UNIT_FACTOR < size < typical * OTHER_UNIT_FACTOR
+
+
 def _describe_size(name: str, table: Table, profile: NumberProfile) -> str | None:
+    column = table.columns[name]
     typical = table.typical_sizes.get(name)
     size = measure_size([profile], _MIN_NONZERO_ROWS)
-    if typical is None or size is None:
+    is_confirmed = isinstance(column, Numeric) and column.same_unit
+    if typical is None or size is None or is_confirmed or not _differs_eightfold(size, typical):
         return None
-    if typical / _DOUBTFUL_FACTOR < size < typical * _DOUBTFUL_FACTOR:
-        return None
-    rounded = float(f"{size:.2g}")
-    return f"is typically about {format_compact(rounded)} here, but {format_compact(typical)} in the study"
+    return f"{OTHER_SIZE} {format_size(size)} here, but {format_compact(typical)} in the study"
 
 
 def _describe_follow_up(name: str, table: Table, profile: NumberProfile) -> str | None:

@@ -65,8 +65,9 @@ class ModelOptions(TypedDict, total=False):
 
 
 class NewOptions(ModelOptions, total=False):
-    """The further arguments of `new`: those of a kind of study, and those of a draft from a data dictionary."""
+    """The further arguments of `new`: those of a kind of study, of the data's units, and of a data dictionary."""
 
+    same_units: Sequence[str]
     dictionary: str | Path | None
     table: str | None
     consortium: str | None
@@ -119,13 +120,15 @@ def new(
         options: further options of the command, by their names in Python. One that can be repeated takes a list, and
             one of the form COLUMN=LEVEL also a dict. `validate` takes a `Run` or a path. Instead of `data`,
             `dictionary` takes the path of a data dictionary, or the URL of a shared bucket whose members have published
-            theirs, with any `table` and `consortium`. The study then runs on made-up rows.
+            theirs, with any `table` and `consortium`. The study then runs on made-up rows. `same_units` lists the
+            columns that all sites have in one unit, although their values differ eightfold.
 
     Example:
         study = fedbucket.new(frame, site="hospital", target="died", model="glm", inputs=["treated", "age"])
         study.run().result.estimates.frame()
     """
     model_options: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
+    same_units = model_options.pop("same_units", None)
     dictionary = model_options.pop("dictionary", None)
     table = model_options.pop("table", None)
     consortium = model_options.pop("consortium", None)
@@ -152,6 +155,7 @@ def new(
             columns=columns,
             task=task,
             lists_all_columns=isinstance(inputs, AllColumns),
+            same_units=_convert_strings("same_units", same_units) or (),
         )
         choose_basis = _read_source(data, dictionary, table, consortium, site, sites)
         epsilon = _convert_epsilon(epsilon, privacy)

@@ -41,6 +41,8 @@ class Numeric(Document):
     """How a missing value is encoded: as a number, or "column" for its own indicator; None for the range's middle."""
     unit: Text | None = Field(None, exclude_if=absent_unless_used)
     """The agreed unit, which results show, and which `check` prints beside a site's quartiles."""
+    same_unit: bool = Field(default=False, exclude_if=lambda is_confirmed: not is_confirmed)
+    """Whether all sites are confirmed to use one unit, so that an eightfold difference between their values is real."""
     plausible: tuple[Number, Number] | None = Field(None, exclude_if=absent_unless_used)
     """Where most values are expected. `check` fails if most lie outside. It also admits labelled numbers."""
     centre: Number | None = Field(None, exclude_if=absent_unless_used)

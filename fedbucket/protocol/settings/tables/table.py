@@ -107,7 +107,7 @@ class Table(ModelSections):
     """What a statistics study adds for its baseline table. Other models do not read it."""
     typical_sizes: dict[Text, Magnitude] = Field({}, exclude_if=lambda sizes: not sizes)
     """The rough size of the values other than 0, by numeric column. A site whose values differ eightfold gets a local
-    warning. No fit reads it."""
+    warning, which stops a local run. No fit reads it."""
     columns: dict[Text, Column]
 
     @property

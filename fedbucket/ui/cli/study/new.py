@@ -50,6 +50,7 @@ _FLAGS = {  # maps each field of a request to the flag that sets it, for error m
     "is_private": "--no-privacy",
     "labels": "--label",
     "units": "--unit",
+    "same_units": "--same-unit",
     "masked": "--secure-aggregation",
     **TRAINING_FLAGS,
 }
@@ -98,6 +99,12 @@ _DATA = [
         multiple=True,
         metavar="CONDITION",
         help="An inclusion criterion, such as 'age >= 18' or 'ward in a, b'. Repeatable.",
+    ),
+    click.Option(
+        ["--same-unit", "same_units"],
+        multiple=True,
+        metavar="COLUMN",
+        help="Confirm that all sites use one unit, although their values differ eightfold. Repeatable.",
     ),
 ]
 _WITHOUT_ROWS = [
@@ -214,6 +221,7 @@ def command(
     masked: bool | None = None,
     site_column: str | None = None,
     task: str | None = None,
+    same_units: tuple[str, ...] = (),
     **options: Any,
 ) -> None:
     """Create a study. `DESCRIPTION` is its help."""
@@ -224,7 +232,7 @@ def command(
         create_from_weights(click.get_current_context())
         return
 
-    has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
+    has_table_options = any([others, site_column, target, task, person, include, labels, units, noun, same_units])
     needs_tables = has_table_options or not study_kind.is_default
     values = click.get_current_context().params
     _check_source_options(values, needs_tables)
@@ -242,6 +250,7 @@ def command(
                 units=_parse_column_texts("--unit", units),
                 noun=noun,
                 task=task,
+                same_units=same_units,
             )
             basis = _choose_basis(values, study_options)
             request = study_kind.build_request(scope, find_fitted_model)

@@ -1,0 +1,112 @@
+"""A site's other unit stops `new` and a local run. Where nothing stops it, the result withholds that input."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedbucket
+from fedbucket.learners.regression.estimates import OTHER_UNIT
+from fedbucket.learners.regression.planning.proposal import RegressionRequest
+from fedbucket.local.run import run_federation
+from fedbucket.protocol.errors import RequestError, RunStopped
+from tests.support.data.site_tables import draft_study, join_notices, write_columns
+from tests.support.learners.drafted_fits import fit_draft
+
+pytestmark = pytest.mark.lengthy
+
+EXACT = {"private": False}
+SURVIVAL = {"time": "days", "event": "died", "inputs": ["creatinine", "age"]}
+
+
+def simulate(sites=3, rows=6000):
+    random = np.random.default_rng(1)
+    creatinine = random.lognormal(0, 0.4, rows).round(3)
+    columns = {"creatinine": creatinine, "age": random.normal(60, 10, rows).round()}
+    columns |= {"days": random.exponential(300, rows).round() + 1, "died": random.logistic(size=rows) < creatinine - 2}
+    frame = pd.DataFrame(columns).astype({"died": int})
+    return [frame[index::sites] for index in range(sites)]
+
+
+def convert(rows, factor):
+    return rows.assign(creatinine=rows.creatinine * factor)
+
+
+def draft(folder, sites, options, **scope):
+    target = None if "time" in options else "died"
+    return draft_study(folder, sites, RegressionRequest(**options), target=target, **scope)
+
+
+@pytest.mark.parametrize(("sites", "factor"), [(3, 88.4), (3, 1 / 88.4), (2, 10), (20, 10)])
+def test_new_stops_until_the_unit_is_confirmed(tmp_path, sites, factor):
+    *others, last = simulate(sites)
+    tables = [*others, convert(last, factor)]
+    with pytest.raises(RequestError, match=f"'creatinine' is typically about .* in site{sites - 1}"):
+        draft(tmp_path, tables, EXACT)
+    study = draft(tmp_path, tables, EXACT, same_units=["Creatinine"])
+    assert study.settings.table.columns["creatinine"].same_unit
+    assert "creatinine" not in join_notices(study.notices)
+    assert fit_draft(study.settings, tmp_path)[1]["creatinine"].withheld is None
+
+
+@pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
+def test_a_confirmed_unit_runs_from_python():
+    north, south = simulate(2, rows=600)
+    tables = {"north": north, "south": convert(south, 88.4)}
+    options = {"target": "died", "model": "glm", "privacy": False}
+    with pytest.raises(fedbucket.FedbucketError, match="same_units"):
+        fedbucket.new(tables, **options)
+    summary = fedbucket.new(tables, same_units=["creatinine"], **options).run(quiet=True).summary
+    assert all(term["withheld"] is None for term in summary["regression"]["coefficients"])
+
+
+def test_a_local_run_stops_until_the_site_converts_its_unit(tmp_path):
+    tables = simulate(rows=900)
+    draft(tmp_path, tables, EXACT).trial.write()
+    write_columns(tmp_path / "site2.csv", convert(tables[2], 88.4))
+    with pytest.raises(RunStopped, match="another unit for 'creatinine'"):
+        run_federation(tmp_path / "study/federation.toml", tmp_path / "run", simulate=True)
+    assert not list((tmp_path / "run").rglob("*.safetensors"))
+
+    with (tmp_path / "study/clients/site2.toml").open("a") as file:
+        file.write(f"\n[file.columns.creatinine]\nfactor = {1 / 88.4}\n")
+    run, _ = run_federation(tmp_path / "study/federation.toml", tmp_path / "run", simulate=True)
+    assert "another unit" not in run.summary.read_text()
+
+
+@pytest.mark.parametrize(
+    ("sites", "options", "factor"),
+    [
+        (3, EXACT, 88.4),
+        (3, EXACT, 1 / 88.4),
+        (20, EXACT, 10),
+        (3, EXACT | {"robust": True}, 10),
+        (3, EXACT | SURVIVAL, 88.4),  # Cox's model releases only the overall mean
+        (3, {}, 88.4),
+        (3, SURVIVAL, 88.4),
+        (20, {}, 88.4),
+    ],
+    ids=str,
+)
+def test_a_result_withholds_only_the_input_with_another_unit(tmp_path, sites, options, factor):
+    tables = simulate(sites)
+    settings = draft(tmp_path, tables, options).settings
+    _, terms = fit_draft(settings, tmp_path)
+    assert terms["creatinine"].withheld != OTHER_UNIT
+
+    write_columns(tmp_path / "site1.csv", convert(tables[1], factor))
+    _, terms = fit_draft(settings, tmp_path)
+    assert terms["creatinine"].withheld == OTHER_UNIT
+    assert (terms["creatinine"].low, terms["creatinine"].ratio) == (None, None)
+    assert terms["age"].withheld != OTHER_UNIT
+
+
+@pytest.mark.parametrize("options", [EXACT, {}], ids=str)
+def test_real_differences_between_sites_keep_their_intervals(tmp_path, options):
+    random = np.random.default_rng(0)
+    tables = [
+        convert(rows, factor).assign(score=random.normal(shift, 1, len(rows)))
+        for rows, factor, shift in zip(simulate(), [1, 1, 4], [0.02, 0.05, 1], strict=True)
+    ]
+    _, terms = fit_draft(draft(tmp_path, tables, options).settings, tmp_path)
+    assert terms["creatinine"].withheld is None
+    assert terms["score"].withheld is None
