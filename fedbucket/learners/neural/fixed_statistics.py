@@ -5,8 +5,11 @@ weights must come to fit the averaged statistics, with which the model predicts 
 network needs the batches' statistics for most of its rounds. A pretrained one needs them only to measure its inputs.
 """
 
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from torch.nn import Module
 
@@ -19,7 +22,6 @@ from fedbucket.protocol.weights.layout import Layout
 
 _OWN_STATISTICS_SHARE = 0.75  # of an untrained network's rounds
 _WARMUP_STEPS = 4  # a new Adam first moves every weight by the full rate, which upsets a network with fixed statistics
-_PRETRAINED_FACTOR = 3  # a sixfold rate does worse, and a tenfold one can ruin a network with fixed statistics
 
 
 class StatisticsPlan(NamedTuple):
@@ -28,12 +30,14 @@ class StatisticsPlan(NamedTuple):
     Attributes:
         fixed_layers: the layers that use their stored statistics, and leave them unchanged.
         warmup_steps: the number of first steps over which the learning rate rises.
-        pretrained_factor: the factor on the automatic rate of the pretrained weights.
+        pretrained_layers: the layers for which the rules of fine-tuning apply.
+        measuring_layers: the layers whose stored statistics are replaced by those of the round's batches.
     """
 
     fixed_layers: tuple[Module, ...] = ()
     warmup_steps: int = 0
-    pretrained_factor: float = 1.0
+    pretrained_layers: tuple[Module, ...] = ()
+    measuring_layers: tuple[Module, ...] = ()
 
 
 PYTORCH_STATISTICS = StatisticsPlan()
@@ -44,15 +48,38 @@ def plan_statistics(module: Module, settings: FederationSettings, model: Layout,
     if not allows_moment_weights(settings):
         return PYTORCH_STATISTICS
     is_late = round_ >= _OWN_STATISTICS_SHARE * settings.rounds
-    fixed_layers = _list_norms(module) if is_late else ()
-    pretrained_layers = _list_pretrained_norms(module, model) if follows_version_3(settings) else ()
-    if not pretrained_layers:
-        return StatisticsPlan(fixed_layers)
+    norms = _list_norms(module)
+    pretrained = _select_pretrained(norms, module, model) if follows_version_3(settings) else ()
+    if not pretrained:
+        return StatisticsPlan(norms if is_late else ())
+
+    fixes_early = pretrained == norms  # a new decoder learns badly on fixed statistics, even the backbone's
     # Fitting `Standardize` takes a varying number of rounds, and the round after the most of them surely trains.
-    last_adapting_round = USUAL_ROUNDS if list_scaling_layers(model.tensors) else 0
-    if not is_late and round_ > last_adapting_round:
-        fixed_layers = pretrained_layers
-    return StatisticsPlan(fixed_layers, _WARMUP_STEPS, _PRETRAINED_FACTOR)
+    last_measuring_round = USUAL_ROUNDS if list_scaling_layers(model.tensors) else 0
+    if is_late or (fixes_early and round_ > last_measuring_round):
+        return StatisticsPlan(norms, _WARMUP_STEPS, pretrained)
+    return StatisticsPlan((), _WARMUP_STEPS if fixes_early else 0, pretrained, measuring_layers=norms)
+
+
+@contextmanager
+def replace_statistics(layers: Iterable[Any], device: str) -> Iterator[None]:
+    """Remove the earlier statistics from the moving averages of these layers, once they have trained.
+
+    After three steps at the usual momentum, 73 % of a moving average would still describe the pretraining's data.
+    """
+    earlier = {}
+    for layer in layers:
+        if layer.momentum:  # otherwise, it has no moving average
+            earlier[layer] = (layer.running_mean.to(device, copy=True), layer.running_var.to(device, copy=True))
+            layer.num_batches_tracked.zero_()
+    yield
+    for layer, (mean, variance) in earlier.items():
+        earlier_share = (1 - layer.momentum) ** int(layer.num_batches_tracked)
+        if earlier_share == 1:  # the layer has not run, or the model holds it in evaluation mode
+            continue
+        resolution = torch.finfo(variance.dtype).eps * variance  # a smaller remainder is lost to rounding
+        layer.running_mean.sub_(mean, alpha=earlier_share).div_(1 - earlier_share)
+        layer.running_var.sub_(variance, alpha=earlier_share).clamp_(min=resolution).div_(1 - earlier_share)
 
 
 def _list_norms(module: Module) -> tuple[Module, ...]:
@@ -60,11 +87,8 @@ def _list_norms(module: Module) -> tuple[Module, ...]:
     return tuple(layer for layer in module.modules() if is_batch_norm(layer) and layer.running_mean is not None)
 
 
-def _list_pretrained_norms(module: Module, model: Layout) -> tuple[Module, ...]:
-    """Return the layers of batch normalisation, if all are pretrained or frozen, and the study has automatic rates.
-
-    One that directly follows a new layer is left out, because the scale of its inputs changes fast.
-    """
+def _select_pretrained(norms: tuple[Module, ...], module: Module, model: Layout) -> tuple[Module, ...]:
+    """Return those of the `norms` that are pretrained, if the study has automatic rates."""
     rates = read_tensor_rates(model.metadata)
     if rates is None:  # fixed statistics can ruin a model at a higher rate, which the user may have chosen
         return ()
@@ -76,18 +100,7 @@ def _list_pretrained_norms(module: Module, model: Layout) -> tuple[Module, ...]:
             return bool(pretrained)
         return any(weight in pretrained or _is_frozen_after_training(weight) for weight in weights)
 
-    norms = set(_list_norms(module))
-    if not all(map(is_pretrained, norms)):  # a new decoder learns badly on fixed statistics, even the backbone's
-        return ()
-    layers = []
-    follows_new_layer = False
-    for layer in module.modules():
-        if layer in norms and not follows_new_layer:
-            layers.append(layer)
-        matrices = [weight for weight in layer.parameters(recurse=False) if weight.ndim > 1]
-        if matrices or layer in norms:
-            follows_new_layer = any(weight.requires_grad and weight not in pretrained for weight in matrices)
-    return tuple(layers)
+    return tuple(filter(is_pretrained, norms))
 
 
 def _is_frozen_after_training(weight: Tensor) -> bool:

@@ -15,6 +15,7 @@ from fedbucket.protocol.moment_weights import locate_tensors
 from fedbucket.protocol.settings import TrainSettings, read_federation
 from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import EXAMPLES
+from tests.support.neural.checkpoints import Saves
 from tests.support.neural.tasks import assignment, make_task, trainer
 from tests.support.settings import PRIVATE, federation_settings
 
@@ -157,20 +158,6 @@ def test_a_compiled_model_gets_the_same_moment_weights():
     _, compiled = train_round(build_compiled, rows, settings)
     _, eager = train_round(lambda: NextWord("none"), rows, settings)
     np.testing.assert_allclose(compiled.moment_weights, eager.moment_weights, rtol=1e-3)
-
-
-class Saves:
-    """A checkpointer that keeps a checkpoint of every step, and resumes from `start`."""
-
-    def __init__(self, start=None):
-        self.start = start
-        self.saved = []
-
-    def latest(self):
-        return self.start
-
-    def step_done(self, make_checkpoint):
-        self.saved.append(copy.deepcopy(make_checkpoint()))
 
 
 @pytest.mark.parametrize("micro_batch", [None, 5])
