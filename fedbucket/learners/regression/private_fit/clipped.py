@@ -82,6 +82,14 @@ def event_count_noise_sd(study: StudyParameters) -> float:
     return float(sums.largest_response * np.sqrt(sums.pieces) * noise_per_total)
 
 
+def infer_event_count_noise_sd(design: Design, state: State) -> float:
+    """Return about `event_count_noise_sd` for a GLM's model file, which records only the measurements' noise."""
+    tally = ClippedState(state).tally
+    measurements_sd = np.sqrt(tally.noise_variance) / tally.rounds
+    budget_ratio = MEASUREMENTS_SHARE / (_TOTALS_SHARE / _TOTALS_PARTS)
+    return float(ClippedSums(design).largest_response * measurements_sd * np.sqrt(budget_ratio))
+
+
 def counts_disagree(table: Table, state: State) -> bool:
     """Return whether the row counts of the totals round and the fitting rounds differ by far more than their noise.
 

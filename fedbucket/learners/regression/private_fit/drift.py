@@ -3,7 +3,7 @@
 If a level has no rows, or terms are collinear, the rows do not determine one combination of slopes and intercept. Noise
 then makes long steps in that direction. They should cancel in every prediction, but the fit limits the intercept's step
 separately, so all linear predictors can shift by a common amount, the *drift*. The determined terms are not affected.
-A fit of a count with a very long tail can drift too, but its sums measure that only roughly.
+A fit of a count can miss its total for other reasons too, which `count_total` covers.
 """
 
 import numpy as np
