@@ -28,12 +28,14 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
+from benchmarks.tables.drafting import write_default_study
 from benchmarks.tables.quality import read_last_column
 from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.estimates import plan_statistics_study
@@ -41,7 +43,7 @@ from fedbucket.learners.sums.learner import State, Total, run_in_memory, study_o
 from fedbucket.protocol.settings import Category, FederationSettings, Numeric, Table, validate
 from fedbucket.protocol.settings.reading import read_federation
 from fedbucket.protocol.settings.tables.cohort import Baseline, Criterion
-from fedbucket.studies.create.trial import federation_from
+from fedbucket.studies.create.protection import DEFAULT_EPSILON
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 
@@ -244,7 +246,8 @@ def list_studies(
     files = sorted(folder.glob("site-*.csv"))
     target = _find_target(folder, files[0])
     with TemporaryDirectory() as scratch:
-        federation_from(Path(scratch, "study"), files, target, person="")  # "" turns off the detection of persons
+        scope = Scope(target, person="")  # "" turns off the detection of persons
+        write_default_study(Path(scratch, "study"), files, scope, DEFAULT_EPSILON)
         settings = read_federation(Path(scratch, "study/federation.toml"))
     table = study_of(settings).table
 

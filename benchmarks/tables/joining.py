@@ -19,17 +19,18 @@ import numpy as np
 from sklearn.metrics import d2_tweedie_score
 
 from benchmarks.printing import publish
+from benchmarks.tables.drafting import write_default_study
 from benchmarks.tables.quality import read_last_column, write_shipped_tables
 from benchmarks.tables.rival import predict_rival
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.personalization import personalize_additive
 from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.stacking.own_models import fit_own_models
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.settings import FederationSettings, Table, read_federation
-from fedbucket.studies.create.trial import federation_from
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 
@@ -71,7 +72,7 @@ def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[s
     target = read_last_column(folder / "test.csv")
     with TemporaryDirectory() as scratch:
         # `person=""` turns off the detection of a person column, so that ε protects one row.
-        _, proposal = federation_from(Path(scratch, "study"), files, target, person="", epsilon=epsilon)
+        proposal = write_default_study(Path(scratch, "study"), files, Scope(target, person=""), epsilon)
         settings = read_federation(Path(scratch, "study/federation.toml"))
 
     splits = {}

@@ -31,12 +31,14 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 import fedbucket
 from benchmarks.printing import publish
+from benchmarks.tables.drafting import write_default_study
 from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.create.trial import federation_from
+from fedbucket.studies.create.protection import DEFAULT_EPSILON
 from fedbucket.tables.rows.columns import Columns, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 
@@ -71,7 +73,7 @@ def compare(folder: Path, epsilons: tuple[float, ...], repeats: int) -> dict[str
     target = read_last_column(folder / "test.csv")
     with TemporaryDirectory() as scratch:
         study = Path(scratch, "study")
-        _, proposal = federation_from(study, files, target)
+        proposal = write_default_study(study, files, Scope(target), DEFAULT_EPSILON)
         table = proposal.table
         test = _read_all_rows(folder / "test.csv", table)
         runs_by_epsilon = {}

@@ -15,9 +15,9 @@ from fedbucket.learners.proposals.link_choice import choose_link
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction_notices import (
     explain_target,
+    judge_outliers,
     note_log_link,
     warn_of_inputs,
-    warn_of_outliers,
 )
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
@@ -136,9 +136,13 @@ class PredictionRequest(ModelRequest):
         if not proposal.table.classes:
             link_notes = self._propose_link(content, sites, scope)
         proposal = replace(proposal, table=self._complete_table(content, proposal.table, scope))
-        link_notes += warn_of_outliers(proposal.table, sites, scope)
-        # No choice of the task would repair codes that differ between the files.
-        target_notes = () if sites.describe_other_coding(proposal.table.target) else explain_target(proposal, scope)
+        link_notes += judge_outliers(proposal.table, sites, scope, is_accepted=self.link is not None)
+        other_coding = sites.describe_other_coding(proposal.table.target)
+        if other_coding and task is None:  # the classes would mix up the sites' meanings
+            raise RequestError(
+                "target", f"{proposal.table.target!r} {other_coding}. Otherwise, name its task", related=["task"]
+            )
+        target_notes = () if other_coding else explain_target(proposal, scope)
         notices = (*target_notes, *link_notes, *warn_of_inputs(proposal, sites, requested))
         return replace(proposal, notices=notices)
 

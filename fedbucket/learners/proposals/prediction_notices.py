@@ -10,6 +10,7 @@ from itertools import chain
 
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol import shell
+from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
@@ -18,9 +19,13 @@ from fedbucket.tables.schema.column_kinds import IDENTIFIER, MANY_CODES
 from fedbucket.tables.schema.persons import names_person
 from fedbucket.tables.schema.proposal import MIN_PERSONS, SchemaProposal
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.tables.schema.target_shapes import has_dominant_outliers
+from fedbucket.tables.schema.target_shapes import measure_outlier_share
 from fedbucket.tables.schema.value_counts import count_numbers
-from fedbucket.wording import series
+from fedbucket.wording import percent, series
+
+# Shares of the target's total that a few huge values hold.
+_NOTABLE_OUTLIER_SHARE = 0.1
+_MAX_OUTLIER_SHARE = 0.25
 
 
 def _are_integers(levels: tuple[str, ...]) -> bool:
@@ -50,12 +55,25 @@ def note_log_link(target: str, reason: str) -> Notice:
     return Notice("proposed-target", f"{target!r} {reason}, so effects multiply (log link).", remedy=remedy)
 
 
-def warn_of_outliers(table: Table, sites: Sites, scope: Scope) -> Iterator[Notice]:
-    """Warn if a few outliers dominate the target's total.
+def judge_outliers(table: Table, sites: Sites, scope: Scope, *, is_accepted: bool) -> Iterator[Notice]:
+    """Warn if a few outliers hold much of the target's total; raises RequestError if they hold over a quarter.
 
     This reads the raw files. The study's own evaluation cannot detect a few rows, because the privacy noise hides them.
+
+    Args:
+        is_accepted: whether the user has chosen the link, and so accepts a total without the outliers.
     """
-    if scope.is_private and table.has_log_link and has_dominant_outliers(count_numbers(sites, table.target)):
+    if not scope.is_private or not table.has_log_link:
+        return
+    share = measure_outlier_share(count_numbers(sites, table.target))
+    may_be_excluded = any(criterion.startswith(table.target) for criterion in scope.include or ())
+    if share > _MAX_OUTLIER_SHARE and not is_accepted and not may_be_excluded:
+        problem = (
+            f"is missing: a few huge values hold {percent(share)} of the total of {table.target!r}, which a private "
+            "model's predictions would lack. Correct those values, exclude them, or choose log to accept that"
+        )
+        raise RequestError("link", problem, related=["include", "is_private"])
+    if share > _NOTABLE_OUTLIER_SHARE:
         yield Notice(
             "clipped-values",
             f"A few huge values hold much of the total of {table.target!r}.",

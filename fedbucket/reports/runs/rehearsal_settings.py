@@ -1,4 +1,4 @@
-"""Complete a federation.toml for a rehearsal on made-up rows.
+"""Complete a federation.toml for a local run: with the codes in local.toml, or for a rehearsal on made-up rows.
 
 A rehearsal's settings get `table.made_up`, so its bucket, its models and its results all carry that mark. A network
 also gets the ranges that it lacks, from the made-up rows. Neither is ever written into the federation.toml.
@@ -16,7 +16,7 @@ import numpy as np
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, FederationSettings, Table, validate
-from fedbucket.protocol.settings.reading import read_changed_federation
+from fedbucket.protocol.settings.reading import read_changed_federation, read_toml
 from fedbucket.tables.formats.made_up import is_made_up_file
 from fedbucket.tables.rows.encoding import parse_column
 from fedbucket.tables.rows.parsing import read_blocks
@@ -27,9 +27,13 @@ def read_local_settings(
 ) -> tuple[FederationSettings, tuple[Notice, ...]]:
     """Return the settings for sites with these data, and the warnings of `read_changed_federation`."""
     made_up_files = [source for source in sources if is_made_up_file(source)]
-    if not made_up_files:
-        return read_changed_federation(file, changes, started=started)
-    return read_changed_federation(file, changes, partial(_mark_content, made_up_files), started)
+    if made_up_files:
+        return read_changed_federation(file, changes, partial(_mark_content, made_up_files), started)
+    local_file = file.with_name("local.toml")
+    model_codes = read_toml(local_file).get("model_codes") if local_file.exists() else None
+    if isinstance(model_codes, dict):  # `LocalSettings` reports another type
+        return read_changed_federation(file, changes, partial(_add_codes, model_codes), started)
+    return read_changed_federation(file, changes, started=started)
 
 
 def list_missing_ranges(table: Table) -> list[str]:
@@ -48,6 +52,14 @@ def with_ranges(table: Table, ranges: Mapping[str, tuple[float, float] | None]) 
             setting = tuple(date.fromordinal(round(day)) for day in ends)
         columns[name] = columns[name].model_copy(update={"range": setting})
     return table.model_copy(update={"columns": columns})
+
+
+def _add_codes(model_codes: Mapping[str, Any], content: dict[str, Any]) -> None:
+    """Add codes for a missing value to the columns in a federation.toml's content, in place."""
+    for name, codes in model_codes.items():
+        with suppress(AttributeError, KeyError, TypeError):  # the column is gone, or validation reports the mistake
+            column = content["table"]["columns"][name]
+            column["missing_codes"] = list(dict.fromkeys([*column.get("missing_codes", ()), *codes]))
 
 
 def _mark_content(files: Sequence[Path], content: dict[str, Any]) -> None:

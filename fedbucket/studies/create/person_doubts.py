@@ -138,7 +138,8 @@ def _count_repeated(sites: Sites, names: Sequence[str]) -> list[Persons]:
 
 def _has_many_whole_values(sites: Sites, name: str) -> bool:
     by_file = sites.values(name)
-    return sum(map(len, by_file)) >= MIN_IDENTIFIERS and not are_measurements(max(by_file, key=len))
+    most_texts = max(by_file, key=len)
+    return sum(map(len, by_file)) >= MIN_IDENTIFIERS and not are_measurements(most_texts)
 
 
 def _find_largest(sites: Sites) -> Source:

@@ -168,13 +168,15 @@ class Survey:
             self._present[name] = Counter({text: rows for text, rows in counts if not is_missing(text)})
         return self._present[name]
 
-    def count_as_empty(self, name: str, is_code: Callable[[str], bool]) -> None:
-        """Count a column's codes for a missing value as empty cells."""
+    def count_as_empty(self, name: str, is_code: Callable[[str], bool]) -> int:
+        """Count a column's codes for a missing value as empty cells, and return how many there are."""
         counts = self.values[name]
         rows = sum(counts.pop(text) for text in list(counts) if is_code(text))
-        counts[""] += max(rows, 1)  # a sample may have missed the codes
+        rows = max(rows, 1)  # a sample may have missed the codes
+        counts[""] += rows
         self.nines[name] = {text for text in self.nines.get(name, ()) if not is_code(text)}
         self._present.pop(name, None)
+        return rows
 
     def is_partly_labelled(self, name: str) -> bool:
         """Return whether a column has cells with a value label, and also values without one."""

@@ -79,6 +79,7 @@ class SchemaProposal:
         lost_codes: the codes that count as missing, although the dictionary does not declare that.
         counted_codes: the labelled codes of a dictionary that count as numbers, although that is only a guess.
         scale_ends: the first and the last code of each list of codes that is read as a score.
+        model_codes: by input, the codes for a missing value that the model of a local run must know to predict.
     """
 
     table: Table
@@ -98,6 +99,7 @@ class SchemaProposal:
     lost_codes: LabelsByColumn = field(default_factory=dict, kw_only=True)
     counted_codes: LabelsByColumn = field(default_factory=dict, kw_only=True)
     scale_ends: LabelsByColumn = field(default_factory=dict, kw_only=True)
+    model_codes: Mapping[str, Sequence[str]] = field(default_factory=dict, kw_only=True)
 
 
 def merge_doubts(first: Mapping[str, str], second: Mapping[str, str]) -> dict[str, str]:

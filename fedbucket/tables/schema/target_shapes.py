@@ -37,7 +37,6 @@ _PRIVATE_REFUND_SHARE = 0.15  # with DP, counting refunds as 0 distorts the tota
 # An amount above this multiple of the mean positive amount is an outlier. With DP, amounts are clipped far below that,
 # because the noise grows with the clipping bound.
 _OUTLIER_FACTOR = 50
-_OUTLIER_SHARE = 0.1  # outliers get a warning if they hold more than this share of the total
 _SITE_FACTOR = 1.7  # a larger ratio between two sites' means suggests the log link
 _MIN_SITE_ROWS = 30  # the means of smaller sites are not compared
 
@@ -136,14 +135,14 @@ def is_amount_with_refunds(by_site: Sequence[Counter[float]], *, is_private: boo
     return explain_log_link(without_refunds) is not None
 
 
-def has_dominant_outliers(by_site: Sequence[Counter[float]]) -> bool:
-    """Return whether a few huge amounts hold much of the total."""
+def measure_outlier_share(by_site: Sequence[Counter[float]]) -> float:
+    """Return the share of the total that a few huge amounts hold."""
     pooled = sum(by_site, Counter[float]())
     positive = Counter({value: rows for value, rows in pooled.items() if value > 0})
     if not positive:
-        return False
+        return 0.0
     total = sum(value * rows for value, rows in positive.items())
     num_rows = positive.total()
     threshold = _OUTLIER_FACTOR * total / num_rows  # a multiple of the mean positive amount
     outlying = sum(value * rows for value, rows in positive.items() if value > threshold)
-    return outlying > _OUTLIER_SHARE * total
+    return outlying / total

@@ -84,3 +84,23 @@ def spread(low, high, **extra):
 )
 def test_the_other_files_confirm_a_code_or_refute_it(by_file, codes):
     assert confirm_missing_codes(by_file) == codes
+
+
+@pytest.mark.lengthy
+def test_an_estimator_reads_a_code_as_missing_when_it_predicts():
+    frame = simulate()
+    frame.loc[::31, "bmi"] = 999
+    estimator = fedbucket.FederatedRegressor(privacy=False, n_sites=2, options={"site_effects": False})
+    estimator.fit(frame[["bmi"]], frame.sbp)
+    emptied = frame[["bmi"]].replace(999, np.nan)
+    assert estimator.predict(frame[["bmi"]]) == pytest.approx(estimator.predict(emptied))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("rows", "model_codes"), [(19, ()), (20, ("999",))])
+def test_a_local_model_knows_only_a_frequent_code(rows, model_codes):
+    frame = simulate()
+    frame.loc[: rows - 1, "bmi"] = 999
+    study = fedbucket.new(frame, site="site", target="sbp", model="glm", inputs=["bmi"], privacy=False)
+    assert study.settings.table.columns["bmi"].missing_codes == ()
+    assert study.run(quiet=True).model().table.columns["bmi"].missing_codes == model_codes

@@ -220,7 +220,8 @@ def test_an_unsuitable_exposure_is_refused_by_its_own_name(y, options):
 
 
 @pytest.mark.parametrize(
-    ("factor", "options", "is_warned"), [(300, {}, True), (300, {"privacy": False}, False), (5, {}, False)]
+    ("factor", "options", "is_warned"),
+    [(100, {}, True), (300, {"link": "log"}, True), (300, {"privacy": False}, False), (5, {}, False)],
 )
 def test_a_dominant_outlier_is_warned_of_under_privacy(factor, options, is_warned):
     costs = COSTS.copy()
@@ -228,6 +229,14 @@ def test_a_dominant_outlier_is_warned_of_under_privacy(factor, options, is_warne
     _, notices = propose(costs, **options)
     has_warning = "A few huge values" in notices
     assert has_warning == is_warned
+
+
+def test_outliers_with_a_third_of_the_total_stop_a_private_model():
+    costs = np.append(COSTS, COSTS.sum() / 2)
+    with pytest.raises(RequestError, match=r"^link.* 33\.3.% of the total"):
+        propose(costs)
+    table, _ = propose(costs, include=["y < 1000"])
+    assert table.has_log_link
 
 
 @pytest.mark.parametrize("criterion", ["age ≥ 30", "age ≤ 70"])

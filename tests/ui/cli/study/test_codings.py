@@ -69,7 +69,8 @@ def test_a_censoring_flag_needs_its_level(sites, kind, level, warnings):
         ("sex", "--target died", 0),
         ("sex", "--target died --model glm --input sex", 0),
         ("sex", "--target died --model glm --input sex --reference sex=0", 0),
-        ("died", "--target died", 0),
+        ("died", "--target died", 1),
+        ("died", "--target died --task classification", 0),
         ("died", "--target died --model glm", 1),
         ("died", "--time days --event died", 1),
     ],
@@ -79,7 +80,7 @@ def test_new_names_the_file_with_other_codes(sites, column, options, status):
     printed = create(sites, options, status)
     assert f"'{column}' is coded 1/2 in lake.csv, but 0/1 in hill.csv and port.csv" in printed
     assert "--reference" not in printed
-    assert "--task" not in printed
+    assert "pass --task" not in printed
 
 
 @pytest.mark.parametrize(
