@@ -25,6 +25,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 from fedbucket.tables.rows.holdout import HELD_OUT
 
+_WARNING_CODES = ("clipped-values", "excess-noise", "miscalibrated")
 # A run is far off if its ratio of the predicted to the observed total lies outside these limits.
 _LOWEST_RATIO = 0.8
 _HIGHEST_RATIO = 1.25
@@ -37,7 +38,7 @@ class Measured(NamedTuple):
         ratio: the predicted total divided by the observed total.
         explained_deviance: the share of the test rows' deviance that the model explains, averaged over the sites.
         interval: the released interval of `ratio`, or None if it was withheld.
-        is_warned: whether the model carries a warning about clipped values or excess noise. `predict` prints both.
+        is_warned: whether the model carries a warning about clipped values or excess noise, or refuses to predict.
     """
 
     ratio: float
@@ -64,7 +65,7 @@ def measure_run(settings: FederationSettings, sites: dict[str, Columns], tests: 
         for site, rows in zip(sites, tests, strict=True)
     ]
     released = read_evaluation(table, state).metrics.get(RATIO)
-    is_warned = any(notice.code in ("clipped-values", "excess-noise") for notice in list_notices(table, state))
+    is_warned = any(notice.code in _WARNING_CODES for notice in list_notices(table, state))
     interval = released.ends if released else None
     return Measured(float(predicted / observed), float(np.mean(explained_by_site)), interval, is_warned)
 

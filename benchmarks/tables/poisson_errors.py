@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 import numpy as np
 import statsmodels.api as sm
+from numpy.typing import NDArray
 
 from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites
@@ -41,13 +42,14 @@ def make_table(sites: int) -> Table:
     return validate(Table, with_current_table(content, is_private=False), "the benchmark")
 
 
-def find_p_values(table: Table, values: dict[str, Floats], site_of_row: Floats) -> dict[str, float | None]:
-    """Return the noise input's p value by each method. That of a study without an estimate is None."""
+def find_p_values(table: Table, values: dict[str, Floats], site_of_row: NDArray[np.int64]) -> dict[str, float]:
+    """Return the noise input's p value by each method. That of a study without an estimate is NaN."""
     design = Design(table)
     rows = Columns(values, weights=np.ones(len(site_of_row)))
     sites = [design.at_site(rows.take(site_of_row == index), name) for index, name in enumerate(design.sites)]
     model = fit_sites(table, sites, noise_sd=0.0, random=np.random.default_rng(0), rounds=_ROUNDS)
     own = {coefficient.term: coefficient.p_value for coefficient in estimate(model).coefficients}
+    own_p_value = own.get("noise")
 
     intercepts = site_of_row[:, None] == np.unique(site_of_row)
     matrix = np.column_stack([values["noise"], values["diseases"], intercepts])
@@ -55,7 +57,7 @@ def find_p_values(table: Table, values: dict[str, Floats], site_of_row: Floats) 
     return {
         "statsmodels": pooled.fit().pvalues[0],
         "statsmodels, HC0": pooled.fit(cov_type="HC0").pvalues[0],
-        "fedbucket": own.get("noise"),
+        "fedbucket": np.nan if own_p_value is None else own_p_value,
     }
 
 
@@ -70,7 +72,7 @@ def measure_rates(noise: str, sites: int, rows: int, studies: int) -> dict[str, 
         visits, diseases = population[["mdvis", "disea"]].sample(rows, random_state=generator).to_numpy(float).T
         values = {"visits": visits, "diseases": diseases, "noise": NOISES[noise](generator, rows)}
         p_values.append(find_p_values(table, values, generator.choice(sites, rows, p=ranks / ranks.sum())))
-    fitted = [study for study in p_values if study["fedbucket"] is not None]
+    fitted = [study for study in p_values if not np.isnan(study["fedbucket"])]
     return {method: round(float(np.mean([study[method] < _LEVEL for study in fitted])), 3) for method in fitted[0]}
 
 

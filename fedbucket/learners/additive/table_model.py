@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from fedbucket.learners.additive.amounts.amount_evaluation import LOST_TOTAL
 from fedbucket.learners.additive.basis import list_closed_categories
 from fedbucket.learners.additive.effects import list_effects, list_pair_effects
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
@@ -26,7 +27,7 @@ from fedbucket.learners.prediction.input_check import UsualShares
 from fedbucket.learners.prediction.table_model import AVERAGE_SITE_CODES, TableModel, check_tensors
 from fedbucket.learners.results.stored_notices import store_notices
 from fedbucket.protocol.absences import MissingSites
-from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
@@ -150,6 +151,10 @@ class AdditiveTableModel(TableModel):
         # `warnings` repeats notices as text. Clear it, or the constructor would bring the dropped notices back.
         return replace(self, predictor=self.predictor.at_site(client), notices=tuple(notices), warnings=())
 
+    def require_sound_predictions(self) -> None:
+        if LOST_TOTAL in self.notices:
+            raise TaskError(str(LOST_TOTAL))
+
     def _list_study_notices(self) -> list[Notice]:
         return [notice for notice in self.notices if notice.code not in AVERAGE_SITE_CODES]
 
@@ -199,6 +204,7 @@ class AdditiveTableModel(TableModel):
         return Explanation("odds" if self.classes else "value", "the average for that input", contributions)
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
+        self.require_sound_predictions()
         from fedbucket.learners.additive.onnx_scores import additive_scores, apply_log_link  # imports onnx
 
         return apply_log_link(graph, self.table, additive_scores(graph, self.predictor, parsed), parsed)

@@ -34,8 +34,16 @@ _TOTAL_TOLERANCE = 0.1  # the relative error of a predicted total that needs no 
 # Warn if a log-normal tail would have more than this share of the total above the cap. The limit is low because real
 # tails can hold several times as much.
 _NOTABLE_LOSS = 0.03
+_LARGEST_LOSS = 0.3  # above this share, most models miss their total by over a quarter, so none may predict
+_LOW_CAP = 4  # as a multiple of the mean positive amount
 _SETTLED_FACTORS = (0.6, 1.6)  # a last level round with a factor outside this range has not converged
 _REMEDY = "Before adding them up, correct the model with `fedbucket client personalize`."
+LOST_TOTAL = Notice(
+    "miscalibrated",
+    "The model cannot predict: its predictions would probably be far off.",
+    "Too few positive amounts stand out of the noise for the fit to measure their total.",
+    "Use more rows or a larger ε, or correct the model for one site with `fedbucket client personalize`.",
+)
 
 
 class AmountEvaluationSums:
@@ -117,9 +125,25 @@ def read_amount_figures(state: State) -> Evaluation:
 
 def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterator[Notice]:
     """Yield at most one warning that the predictions may not add up to the observed total."""
+    if _has_lost_total(state):
+        yield LOST_TOTAL
+        return
     upper_bound = describe_upper_bound(evaluation)
     for notice in _explain_wrong_total(table, state, evaluation):
         yield replace(notice, detail=f"{notice.detail} {upper_bound}".strip())
+
+
+def _has_lost_total(state: State) -> bool:
+    """Return whether the level rounds' cap has probably removed over a quarter of the total."""
+    fit = AmountState(state)
+    if not fit.magnitudes.any():  # the histogram has no significant count, so the caps are guesses
+        return True
+    if not fit.level_rounds:
+        return False
+    amounts = Amounts.from_state(state)
+    # Amounts of two very different sizes look like a long tail, although a high cap clips none of them.
+    is_cap_low = fit.residual_cap * amounts.positive_share < _LOW_CAP * amounts.mean
+    return bool(is_cap_low and amounts.estimate_lost_share(fit.residual_cap) > _LARGEST_LOSS)
 
 
 def _explain_wrong_total(table: Table, state: State, evaluation: Evaluation) -> Iterator[Notice]:
@@ -135,10 +159,7 @@ def _explain_wrong_total(table: Table, state: State, evaluation: Evaluation) -> 
     min_factor, max_factor = _SETTLED_FACTORS
     is_settled = min_factor < fit.last_level_factor < max_factor
 
-    if not fit.magnitudes.any():  # the histogram of the training rows' amounts has no significant count
-        detail = "Too few positive amounts were counted to estimate their scale."
-        yield Notice("excess-noise", f"{subject} can be far off.", detail, "Use more rows or a larger ε.")
-    elif high < 1 - _TOTAL_TOLERANCE or low > 1 + _TOTAL_TOLERANCE:
+    if high < 1 - _TOTAL_TOLERANCE or low > 1 + _TOTAL_TOLERANCE:
         side = "low" if high < 1 else "high"
         yield Notice("clipped-values", f"{subject} are too {side} on average on held-out rows.", remedy=_REMEDY)
     elif not fit.level_rounds or not is_settled:
