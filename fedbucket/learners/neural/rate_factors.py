@@ -8,7 +8,7 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.learners.neural.relative_rates import choose_relative_rates
+from fedbucket.learners.neural.relative_rates import choose_relative_rates, find_normalised_weights
 from fedbucket.learners.neural.sparse_inputs import choose_sparse_factor
 from fedbucket.learners.neural.target_scale import adapt_output_layer
 from fedbucket.learners.neural.task import Task, seed_torch
@@ -42,7 +42,8 @@ def choose_rate_factors(
     if recorded is None:
         return RateFactors()
     default = settings.train.learning_rate
-    relative = choose_relative_rates(module, pretrained_norms, recorded, choose_relative_rate(settings))
+    normalised = find_normalised_weights(task, module, dataset, pretrained_norms, device)
+    relative = choose_relative_rates(module, pretrained_norms, normalised, recorded, choose_relative_rate(settings))
     rates = recorded.rates | relative.rates
     names = [name for name, _ in module.named_parameters()]
     factors = [rates.get(name, default) / default for name in names]

@@ -11,11 +11,17 @@ its mean, as in gradient centralisation (Yong et al. 2020).
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterator
-from typing import NamedTuple
+from collections.abc import Collection, Iterable
+from contextlib import ExitStack
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
+from fedbucket.learners.neural.data.collation import collate_examples
+from fedbucket.learners.neural.data.structures import call_model, to_device
+from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.tuning_record import TensorRates
 
 _LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
@@ -34,10 +40,34 @@ class RelativeRates(NamedTuple):
     centred: set[str]
 
 
+def find_normalised_weights(
+    task: Task, module: nn.Module, dataset: Dataset[Any], norms: Collection[nn.Module], device: str
+) -> list[nn.Parameter]:
+    """Return, for each of the `norms`, the last unpaired matrix or kernel of its width that runs before it."""
+    if not norms:
+        return []
+    layers = [layer for layer in module.modules() if isinstance(layer, _LAYERS) or layer in norms]
+    unpaired: defaultdict[int, list[nn.Parameter]] = defaultdict(list)  # by their number of outputs
+    paired = []
+    for layer in _sort_by_first_call(task, module, dataset, layers, device):
+        for weight in layer.parameters(recurse=False):
+            if weight.ndim > 1:
+                unpaired[len(weight)].append(weight)
+        if layer in norms:
+            candidates = unpaired[len(layer.get_buffer("running_mean"))]
+            if candidates:
+                paired.append(candidates.pop())
+    return paired
+
+
 def choose_relative_rates(
-    module: nn.Module, norms: Collection[nn.Module], recorded: TensorRates, share: float
+    module: nn.Module,
+    norms: Iterable[nn.Module],
+    normalised: Iterable[nn.Parameter],
+    recorded: TensorRates,
+    share: float,
 ) -> RelativeRates:
-    """Return the rates of the pretrained `norms`, and of the layers before them.
+    """Return the rates of the pretrained `norms`, and of the `normalised` weights before them.
 
     Args:
         recorded: the rates in model 0.
@@ -46,7 +76,7 @@ def choose_relative_rates(
     names = {weight: name for name, weight in module.named_parameters() if name in recorded.rates}
     rates: dict[str, float | Tensor] = {}
     centred = set()
-    for weight in filter(names.__contains__, _find_normalised_weights(module, norms)):
+    for weight in filter(names.__contains__, normalised):
         name = names[weight]
         if name not in recorded.pretrained:
             initial_size = 1 / math.sqrt(3 * weight[0].numel())  # PyTorch's; the layer itself may start at 0
@@ -65,18 +95,17 @@ def choose_relative_rates(
     return RelativeRates(rates, centred)
 
 
-def _find_normalised_weights(module: nn.Module, norms: Collection[nn.Module]) -> Iterator[nn.Parameter]:
-    """Yield, for each of the `norms`, the last free matrix or kernel of its width before it, in the modules' order."""
-    free_weights: defaultdict[int, list[nn.Parameter]] = defaultdict(list)  # by their number of outputs
-    for layer in module.modules():
-        if isinstance(layer, _LAYERS):
-            for weight in layer.parameters(recurse=False):
-                if weight.ndim > 1:
-                    free_weights[len(weight)].append(weight)
-        elif layer in norms:
-            candidates = free_weights[len(layer.get_buffer("running_mean"))]
-            if candidates:
-                yield candidates.pop()
+def _sort_by_first_call(
+    task: Task, module: nn.Module, dataset: Dataset[Any], layers: Iterable[nn.Module], device: str
+) -> list[nn.Module]:
+    """Return those of the `layers` that run on the first example, in their order. That of declaration can differ."""
+    calls: list[nn.Module] = []
+    with task.blamed("evaluation"), torch.no_grad(), ExitStack() as hooks:
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_pre_hook(lambda called, _: calls.append(called)))
+        (first,) = collate_examples(task, [dataset[0]])
+        call_model(module.to(device).eval(), to_device(first.inputs, device))
+    return list(dict.fromkeys(calls))
 
 
 def _measure_size(weights: Tensor) -> Tensor:
