@@ -8,7 +8,7 @@ output lists each warning, and how often another unit would be found.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -33,15 +33,16 @@ from fedbucket.studies.create.trial import draft_trial
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.checks.number_profile import NumberProfile
 from fedbucket.tables.checks.typical_sizes import describe_other_unit
+from fedbucket.tables.formats.sources import Source, read_names
 from fedbucket.tables.rows.columns import Split, join_columns, read_split
 
 _FACTORS = (12, 18, 30)  # months and years, mg/dl and mmol/l of glucose, days and months
 
 
-def draft(files: list[Path], request: ModelRequest) -> FederationSettings:
+def draft(files: list[Path], request: ModelRequest, same_units: Sequence[str] = ()) -> FederationSettings:
     """Return the settings that `new` proposes."""
     target = None if request.names_outcome else read_last_column(files[0])
-    scope = Scope(target, person="", is_private=request.wants_privacy)
+    scope = Scope(target, person="", is_private=request.wants_privacy, same_units=same_units)
     with TemporaryDirectory() as scratch:
         return draft_trial(Path(scratch, "study"), files, request, scope).settings
 
@@ -70,7 +71,7 @@ def find_changed_units(table: Table, profiles: dict[str, NumberProfile]) -> Iter
 
 def fit(files: list[Path], request: RegressionRequest) -> RegressionModel:
     """Run a regression on all sites in memory."""
-    settings = draft(files, request)
+    settings = draft(files, request, same_units=read_names(Source.of(files[0], None)))  # nothing may stop the fit
     table = study_of(settings).table
     splits = {}
     for site, file in zip(settings.roster, files, strict=True):

@@ -156,7 +156,9 @@ def test_score_warnings_name_the_input_and_file(cli):
     # Site b has an event in every 20th row, and gives the age in months.
     died = (np.arange(800) % 20 == 19).astype(int)
     files = write(a=gaps, b=patients(1, 800).assign(died=died).eval("age = 12 * age"))
-    printed = cli(f"new study --validate score.TOML --target died {files}")
+    new = f"new study --validate score.TOML --target died {files}"
+    assert "'age' is typically about" in cli(new, status=1)
+    printed = cli(f"{new} --same-unit age")
     assert "'age' in a.csv is missing, unlisted or not valid in 30 of 400 rows" in printed
     assert "in b.csv has 40 events where the predictions expect" in printed
     assert "check the unit and coding of 'age'" in cli("check study/clients/b.toml")

@@ -21,7 +21,7 @@ from fedbucket.learners.sums.softmax import exp_nonpositive
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import read_model_file
-from fedbucket.protocol.settings import Category, Numeric, Table
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.protocol.settings.retired import LAST_RELEASE
 from fedbucket.protocol.settings.tables.validation import Score, Steps, Validation
 from fedbucket.protocol.sums import State
@@ -111,8 +111,8 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     if model_table.version != table.version:
         problem = f"the model to validate reads cells by a retired method (table.version = {model_table.version})"
         raise TaskError(f"{problem}: validate it with fedbucket {LAST_RELEASE}, or train it again")
-    agreed_columns = table.without_labels().columns
-    fitted_columns = dict(model_table.without_labels().columns)
+    agreed_columns = _select_readings(table)
+    fitted_columns = _select_readings(model_table)
     agreed_outcome = agreed_columns.get(model_table.target)
     fitted_outcome = fitted_columns[model_table.target]
     if isinstance(agreed_outcome, Numeric) and isinstance(fitted_outcome, Numeric):
@@ -297,3 +297,12 @@ def _evaluate_steps(steps: Steps, values: Floats, below: float) -> Floats:
     bounds, heights = zip(*steps, strict=True)
     steps_reached = np.searchsorted(bounds, values, "right")
     return np.array([below, *heights])[steps_reached]
+
+
+def _select_readings(table: Table) -> dict[str, Numeric | Category | Date]:
+    """Return the columns without the settings that change no value: their labels, and a confirmed unit."""
+    columns = dict(table.without_labels().columns)
+    for name, column in columns.items():
+        if isinstance(column, Numeric):
+            columns[name] = column.model_copy(update={"same_unit": False})
+    return columns

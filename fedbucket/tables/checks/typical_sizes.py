@@ -70,7 +70,8 @@ def find_other_unit(name: str, table: Table, profiles: Mapping[str, NumberProfil
     Two sites are compared too, because the typical size can lie between theirs. The result is empty without a finding.
     """
     column = table.columns[name]
-    if not isinstance(column, Numeric) or column.same_unit:
+    is_risk = name == table.risk_column  # its limits of 0 and 1 show percentages
+    if not isinstance(column, Numeric) or column.same_unit or is_risk:
         return {}
     distinct_values = {value for profile in profiles.values() for value in profile.extremes}
     sizes = {site: size for site, profile in profiles.items() if (size := measure_size([profile], _MIN_NONZERO_ROWS))}

@@ -104,9 +104,9 @@ def test_wrong_units_and_incomplete_rows_are_reported(frames):
     # North records ages in months, and 30 of east's 400 rows lack an age.
     frames["north"].assign(age=12 * frames["north"].age).to_csv("north.csv", index=False)
     frames["east"].assign(age=frames["east"].age.mask(frames["east"].index < 30)).to_csv("east.csv", index=False)
-    _, summary = run_exact_study("check", "--validate", "fitted")
-    (column_warning,) = [warning for warning in summary["model_warnings"] if "'age' may be misread" in warning]
-    _training_sites_warning, unit_warning = [text for text in summary["model_warnings"] if text != column_warning]
+    assert "--same-unit" in text(run("new", "refused", "--validate", "fitted", "--from", "north.csv", "east.csv"))
+    _, summary = run_exact_study("check", "--validate", "fitted", "--same-unit", "age")
+    _training_sites_warning, unit_warning = summary["model_warnings"]
     assert unit_warning.startswith("About 100 % of the rows at north have")
     assert summary["validation"]["sites"]["east"]["rows"]["value"] == pytest.approx(370)
     assert ["left out: input missing, unlisted or not valid (age and ward)", 30] in summary["tables"][-1]["rows"]
