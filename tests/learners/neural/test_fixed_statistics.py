@@ -90,7 +90,7 @@ def test_the_first_round_replaces_the_statistics():
 def test_a_round_resumes_from_every_step(round_):
     whole = Saves()
     _, weights = train_round(build_pretrained, study(batch_size=10), round_, draw_rows(), whole)
-    assert len(whole.saved) == 4
+    assert len(whole.saved) == 8
     for checkpoint in whole.saved:
         _, resumed = train_round(build_pretrained, study(batch_size=10), round_, draw_rows(), Saves(checkpoint))
         np.testing.assert_equal(resumed, weights)

@@ -1,8 +1,9 @@
 """With `train.fedavg_version = 2`, all sites' rates have the same sum in a round, within two limits."""
 
+import numpy as np
 import pytest
 
-from fedbucket.learners.tasks.few_steps import warn_of_few_steps, warn_of_unequal_steps
+from fedbucket.learners.tasks.few_steps import expect_min_steps, warn_of_few_steps, warn_of_unequal_steps
 from fedbucket.learners.tasks.method_text import describe_training
 from fedbucket.learners.tasks.site_steps import plan_site_steps
 from fedbucket.studies.approve.study_text import describe_study
@@ -25,6 +26,32 @@ def test_small_sites_repeat_their_rows_up_to_the_mean():
     plans = list_plans(study(200, 60, 40))
     assert [plan.steps for plan in plans] == [20, 10, 10]
     assert [plan.steps * plan.rate_factor for plan in plans] == pytest.approx([50 / 3] * 3)
+
+
+def test_further_repeats_lower_the_rates_by_their_square_root():
+    # The sites' own steps are 3, 3 and 1, and would be 3, 3 and 2. Their means by size are then 52 / 7 and 20 / 7.
+    plans = list(plan_site_steps(study(30, 30, 10), min_steps=8).values())
+    assert [plan.steps for plan in plans] == [8, 8, 4]
+    assert [plan.steps * plan.rate_factor for plan in plans] == pytest.approx([(52 * 20) ** 0.5 / 7] * 3)
+
+
+def test_sites_with_enough_steps_get_no_further_repeats():
+    assert plan_site_steps(study(200, 60, 40), min_steps=8) == plan_site_steps(study(200, 60, 40))
+
+
+@pytest.mark.parametrize(
+    ("variance", "train", "min_steps"),
+    [(0.5, {}, 8), (1.0, {}, 1), (0.5, {"fedavg_version": 2}, 1), (0.5, {"learning_rate": 0.001}, 1)],
+)
+def test_a_forecast_expects_repeats_only_for_pretrained_statistics(variance, train, min_steps):
+    settings = study(30, 30, train={"fedavg_version": 3, "auto_rates": True, "learning_rate": 0.0025} | train)
+    initial = {"norm.running_mean": np.zeros(2), "norm.running_var": np.array([1.0, variance])}
+    assert expect_min_steps(settings, initial) == min_steps
+
+
+def test_the_warning_of_few_steps_counts_the_repeats_of_fine_tuning():
+    (notice,) = warn_of_few_steps(study(30, 30), min_steps=8)
+    assert "only 24 gradient steps" in " ".join(notice.sentence.split())
 
 
 def test_equal_sites_are_unchanged():

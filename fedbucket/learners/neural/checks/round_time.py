@@ -29,6 +29,7 @@ from fedbucket.learners.neural.privacy.private_training import digest_rows, priv
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import digest_of
 from fedbucket.learners.neural.training import fit
+from fedbucket.learners.tasks.few_steps import expect_min_steps
 from fedbucket.learners.tasks.site_steps import count_own_steps, plan_site_steps
 from fedbucket.protocol.moment_weights import follows_version_2
 from fedbucket.protocol.settings import ClientSettings, DpSgdPrivacy, FederationSettings, Guarantee
@@ -68,8 +69,9 @@ class RoundTimer:
         train = self.settings.train
         declared = self.settings.declared(self.client.id).examples
         if privacy is None or privacy.unit != "example":
+            epochs = self._count_epochs(rows, module)  # before the trial changes the module
             seconds_per_row = self._time_per_row(partial(self._fit, module), rows, _count_rows(rows))
-            return RoundTime(setup_seconds + seconds_per_row * _count_rows(rows) * self._count_epochs(rows), [])
+            return RoundTime(setup_seconds + seconds_per_row * _count_rows(rows) * epochs, [])
 
         sum_rows = partial(self._run_trial_sum, module, own_model)
         # The path matters, because batches also spend time on padding, but the general path does not.
@@ -92,12 +94,13 @@ class RoundTimer:
         notes = self._list_full_batch_notes(rows, read_seconds, step_seconds)
         return RoundTime(setup_seconds + training_seconds, notes)
 
-    def _count_epochs(self, rows: Dataset[Any]) -> float:
+    def _count_epochs(self, rows: Dataset[Any], module: Module) -> float:
         """Return a round's passes over the rows, including the repeats of a small site."""
         epochs = self.settings.train.local_epochs
         if not follows_version_2(self.settings):
             return epochs
-        planned_steps = plan_site_steps(self.settings)[self.client.id].steps
+        min_steps = expect_min_steps(self.settings, module.state_dict())
+        planned_steps = plan_site_steps(self.settings, min_steps)[self.client.id].steps
         return epochs * planned_steps / count_own_steps(self.settings, _count_rows(rows))
 
     def _list_full_batch_notes(self, rows: Dataset[Any], read_seconds: float, step_seconds: float) -> list[str]:
