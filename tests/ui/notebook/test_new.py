@@ -86,7 +86,9 @@ def test_column_types_are_kept_and_rare_levels_dropped(frame, library):
     model = study.run().model()
     as_pandas = frame if library == "pandas" else frame.to_pandas()
     with warnings.catch_warnings(action="ignore"):
-        assert model.predict_proba(frame) == pytest.approx(model.predict_proba(as_pandas))
+        risks = model.predict_proba(frame)
+        assert np.isnan(risks[0]).all()  # the model lacks this row's level
+        assert risks[1:] == pytest.approx(model.predict_proba(as_pandas)[1:])
 
 
 def test_awkward_pandas_columns_are_read_and_the_frame_is_unchanged(frame):
@@ -258,8 +260,14 @@ def test_the_comparison_has_its_gains_and_means_as_numbers(frame):
     assert tables["gain-by-site-2"].frame().caption[0] == "Log loss at each site, on its own held-out rows"
 
 
-def test_notices_name_sites_instead_of_temporary_files(frame):
+def test_another_unit_is_refused_with_the_name_of_its_site(frame):
     frame.loc[frame.hospital == "Zürich", "age"] *= 12  # months instead of years
+    with pytest.raises(FedbucketError, match=r"same_units: .* in zurich\."):
+        fedbucket.new(frame, model="glm", inputs=["age"], **EXACT)
+
+
+def test_notices_name_sites_instead_of_temporary_files(frame):
+    frame.loc[frame.hospital == "Zürich", "age"] *= 4  # too little to stop `new`
     frame.loc[frame.hospital == "São Paulo", "treated"] = False
     text = repr(fedbucket.new(frame, model="glm", inputs=["age"], include=["treated = true"], **EXACT))
     assert "in zurich:" in text

@@ -23,7 +23,8 @@ def trained(tmp_path_factory):
         columns = {"weight": generator.normal(mean, 300, rows).round(), "ill": generator.binomial(1, 0.3, rows)}
         write_columns(folder / f"{site}.csv", columns)
     with chdir(folder):
-        assert run("new", "study", "--from", "north.csv", "west.csv", "--target", "ill", "--epsilon", 1).exit_code == 0
+        options = ["--target", "ill", "--epsilon", 1, "--same-unit", "weight"]
+        assert run("new", "study", "--from", "north.csv", "west.csv", *options).exit_code == 0
         assert (
             run("run", "study/federation.toml", "--simulate", "--no-baselines", "--rounds", 2, "--out", "run").exit_code
             == 0
