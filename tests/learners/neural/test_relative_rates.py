@@ -7,10 +7,12 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedbucket
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.relative_rates import choose_relative_rates, find_normalised_weights
 from fedbucket.learners.tasks.local_rates import choose_relative_rate
 from fedbucket.protocol.tuning_record import TensorRates, read_tensor_rates
 from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.start import list_start_warnings
 from tests.support.neural.fine_tuning import WIDTH, build_pretrained, draw_rows, study, train_round
 from tests.support.neural.tasks import make_task
 
@@ -126,3 +128,17 @@ def test_a_round_equals_adamw_with_its_rates_and_warm_up(version, batch_size, sh
 def test_a_new_study_states_the_relative_rate(tmp_path, capsys, build, is_stated):
     fedbucket.new_from_model(tmp_path / "study", build(), {"north": 40, "south": 40}, epsilon=None, local_epochs=1)
     assert ("3.0 % of the weights' size" in " ".join(capsys.readouterr().err.split())) == is_stated
+
+
+@pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
+@pytest.mark.parametrize(("variance", "is_warned"), [(0.5, False), (1.0, True)])
+def test_the_warning_of_short_training_counts_the_repeats(tmp_path, capsys, variance, is_warned):
+    network = build_pretrained()
+    network[0][1].running_var.fill_(variance)
+    sizes = {"north": 40, "south": 40}  # 40 steps in all, or 160 with the repeats
+    fedbucket.new_from_model(tmp_path / "study", network, sizes, epsilon=None, local_epochs=1)
+    assert ("may be too short" in capsys.readouterr().err) == is_warned
+
+    settings = study(batch_size=20)
+    model = initial_model(make_task(model=lambda: network, data=lambda *_: None), settings)
+    assert ("few-rounds" in [notice.code for notice in list_start_warnings(settings, model)]) == is_warned
