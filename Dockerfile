@@ -1,7 +1,7 @@
 # A client that trains as a container job: it polls once, answers the open rounds, and exits. Its tasks, if any, are
 # task.py, those in tasks/, and those that `fedbucket join --task` keeps in cloud/tasks/. FEDBUCKET_CLIENT holds the text
 # of its client.toml.
-FROM python:3.12-slim
+FROM python:3.14-slim
 
 # PyTorch's builds for CPUs; for a GPU an index such as https://download.pytorch.org/whl/cu126
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu

@@ -1,7 +1,8 @@
 # Start with `make demo` or `make test`. Each target installs what it needs into .venv.
-# PYTHON is any Python ≥ 3.11.
+# PYTHON is Python 3.14, because the pinned PyTorch, dm-tree, h5py and onnxruntime have no builds for 3.15.
 
-PYTHON ?= python3
+PYTHON_VERSION := 3.14
+PYTHON ?= python$(PYTHON_VERSION)
 MINUTES ?= 10
 WORKERS ?= $(shell env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 VENV := .venv
@@ -10,23 +11,10 @@ BIN := $(VENV)/bin
 PAGES := .cache/site
 SHOWN := docs examples infra
 AZURITE := .cache/azurite/node_modules/azurite
-AZURITE_VERSION := 3.35.0
+AZURITE_VERSION := 3.38.0
 AZURE_CLI := .cache/azure-cli
-LOWEST := .cache/lowest
-LOWEST_LOCAL := .cache/lowest-local
-LOWEST_PYTHON := 3.11.0
-NEWEST := .cache/newest
-NEWEST_PYTHON := 3.14
 UNPINNED := .cache/unpinned
 WINDOWS := .cache/windows
-# The tests that use the libraries most directly.
-LOWEST_TESTS := tests/tables/sql/test_command.py tests/ui/notebook/test_new.py tests/tables/detect/test_dialects.py \
-	tests/tables/schema/test_meanings.py tests/reports/runs/test_export.py tests/learners/prediction/test_onnx_declared.py \
-	tests/protocol/stores/test_credentials.py tests/protocol/stores/test_s3.py tests/ui/console/test_guards.py \
-	tests/learners/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py \
-	tests/tables/formats/test_empty_lines.py
-LOWEST_INSTALL := $(BIN)/uv pip install --quiet --resolution lowest-direct -r pyproject.toml --editable .
-LOWEST_WARNINGS := -W ignore::DeprecationWarning -W ignore::PendingDeprecationWarning -W ignore::ResourceWarning
 # Not the extra `dev`, whose many tools would hold some libraries back.
 UNPINNED_PACKAGES := --editable '.[dask,emulators,local,pandas,sql,stats-files]' \
 	pytest pytest-xdist hypothesis psutil openpyxl polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
@@ -38,21 +26,17 @@ PROGRAMS := terraform=1.15.5 tflint minio-server minio-client seaweedfs=4.18 ngi
 WITH_TOOLS = PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH"
 # The tests start hundreds of processes, also in copies of the project. Without bytecode, each would compile the source.
 PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(BIN)/python -m pytest --dist worksteal
-# python-calamine 0.12 announces a new default for the ranges of merged cells, which fedbucket does not read.
-# PyJWT 2.16 deprecates the way in which msal passes a certificate's key. msal excludes PyJWT 3, which removes it.
-UNPINNED_PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(UNPINNED)/bin/python -m pytest -q \
-	-W "ignore:The default load_merged_cells:DeprecationWarning" \
-	-W "ignore:Passing a key that is not a jwt.Key:DeprecationWarning:msal.oauth2cli.assertion"
+UNPINNED_PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(UNPINNED)/bin/python -m pytest -q
 # Excluded from the functions' requirements: functions train on CPUs, and only PyPI's Linux builds of PyTorch need these.
 CUDA := cuda-bindings cuda-toolkit nvidia-cudnn-cu13 nvidia-cusparselt-cu13 nvidia-nccl-cu13 nvidia-nvshmem-cu13 triton
-RESOLVE = printf '%s\n' $(CUDA) | $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --excludes - \
+RESOLVE = printf '%s\n' $(CUDA) | $(BIN)/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) --excludes - \
 	--constraint constraints.txt --no-emit-index-url --no-header --no-annotate pyproject.toml
 # The ignored warning says that a requirements file has no dependency graph.
 SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --output-reproducible --pyproject pyproject.toml
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long test-gpu installation lowest newest unpinned windows test-all fuzz soak conformance typed azurite requirements sbom lint lint-platforms site links breast-cancer loans cnn images lora-text pretrained clean help help-all
+.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long test-gpu installation unpinned windows test-all fuzz soak conformance typed azurite requirements sbom lint lint-platforms site links breast-cancer loans cnn images lora-text pretrained clean help help-all
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -105,37 +89,16 @@ installation: $(VENV)/dev  ## install the wheel alone, with `tables`, and with t
 
 # The slow tests leave over 15 GB of temporary files, which must not be kept in memory.
 test-all: export TMPDIR := $(or $(TMPDIR),/tmp)
-test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow, and then `make lint-platforms lowest newest unpinned windows`
+test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow, and then `make lint-platforms unpinned windows`
 	$(PYTEST) -n $(WORKERS) -m "not alone"
 	$(PYTEST) -m alone
-	$(MAKE) --keep-going lint-platforms lowest newest unpinned windows
-
-# The extra `local` gets an environment of its own, because `dev` needs click 8.2. The other environment takes its PyTorch and
-# pydantic from there. Otherwise, the newest dependencies of the emulator moto would hold them above their floors.
-# Old libraries use what their own dependencies have deprecated. Any warning that a user would see is still an error.
-lowest: $(VENV)/dev azurite  ## test with the lowest Python and dependencies that pyproject.toml allows; needs micromamba
-	test -d $(LOWEST)-python || \
-		micromamba create --quiet --yes --prefix "$(CURDIR)/$(LOWEST)-python" --channel conda-forge python=$(LOWEST_PYTHON)
-	$(BIN)/uv venv --quiet --clear --python $(LOWEST)-python/bin/python $(LOWEST_LOCAL)
-	$(LOWEST_INSTALL) --python $(LOWEST_LOCAL) --extra local 'pytest>=8.3'
-	$(LOWEST_LOCAL)/bin/python -m pytest -q --noconftest tests/installation/floors.py $(LOWEST_WARNINGS)
-	$(BIN)/uv venv --quiet --clear --python $(LOWEST)-python/bin/python $(LOWEST)
-	$(BIN)/uv pip freeze --quiet --python $(LOWEST_LOCAL) | grep -E '^(torch|pydantic)==' > $(LOWEST)/floors.txt
-	$(LOWEST_INSTALL) --python $(LOWEST) --all-extras --constraint $(LOWEST)/floors.txt
-	$(WITH_TOOLS) $(LOWEST)/bin/python -m pytest -q -m "not slow" $(LOWEST_TESTS) $(LOWEST_WARNINGS)
-
-newest:  ## the quick tests on the newest supported Python; needs micromamba
-	test -d $(NEWEST)/python || \
-		micromamba create --quiet --yes --prefix "$(CURDIR)/$(NEWEST)/python" --channel conda-forge python=$(NEWEST_PYTHON)
-	$(MAKE) PYTHON=$(NEWEST)/python/bin/python VENV=$(NEWEST)/venv test
+	$(MAKE) --keep-going lint-platforms unpinned windows
 
 # Only PyTorch stays pinned: it is incidental to these tests, and each new build is gigabytes of CUDA.
 unpinned: $(VENV)/dev azurite  ## test stores, logins, tables and functions with the newest libraries, as users get them
 	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(UNPINNED)
 	grep '^torch==' constraints.txt | $(BIN)/uv pip install --quiet --python $(UNPINNED) --refresh --constraint - \
 		$(PIP_FIND_LINKS:%=--find-links %) $(UNPINNED_PACKAGES)
-	$(BIN)/python -m pip --python $(UNPINNED) install --quiet --disable-pip-version-check --no-deps --ignore-requires-python \
-		azure-functions-runtime azurefunctions-extensions-base
 	$(UNPINNED_PYTEST) -m "not slow and not lengthy" tests/protocol/stores tests/tables tests/deployment/runtime
 	$(UNPINNED_PYTEST) -m "lengthy and not slow" $(LOGIN_TESTS)
 
@@ -236,16 +199,16 @@ clean:  ## remove the environment and the build outputs
 sound-python:
 	@given='$(if $(filter file,$(origin PYTHON)),,$(PYTHON))'; \
 	if test -n "$$given" || ! test -x $(BIN)/python; then command -v $(PYTHON) >/dev/null || \
-		{ echo "PYTHON=$(PYTHON): there is no such program; expected Python ≥ 3.11: make PYTHON=python3.12 …"; exit 1; }; fi; \
+		{ echo "PYTHON=$(PYTHON): there is no such program; expected Python $(PYTHON_VERSION): make PYTHON=/path/to/python …"; exit 1; }; fi; \
 	test -x $(BIN)/python || exit 0; \
 	has=$$($(BIN)/python $(VERSION)); \
-	case $$has in 2.*|3.?|3.10) echo "$(VENV) is of Python $$has, expected ≥ 3.11: make clean removes it"; exit 1;; esac; \
+	case $$has in 2.*|3.?|3.1[0-3]) echo "$(VENV) is of Python $$has, expected $(PYTHON_VERSION): make clean removes it"; exit 1;; esac; \
 	test -z "$$given" || test "$$($(PYTHON) $(VERSION))" = "$$has" || \
 		{ echo "$(VENV) is of Python $$has, not of PYTHON=$(PYTHON): make clean removes it, or leave PYTHON out"; exit 1; }
 
 $(VENV)/python: | sound-python
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "fedbucket needs Python ≥ 3.11; this is $$($(PYTHON) --version): make PYTHON=python3.11 …"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' || \
+		{ echo "make needs Python $(PYTHON_VERSION); this is $$($(PYTHON) --version): make PYTHON=/path/to/python …"; exit 1; }
 	@$(PYTHON) -m venv $(VENV)
 	@touch $@
 
@@ -257,11 +220,11 @@ $(AZURE_CLI)/ready: | $(VENV)/python
 
 $(WINDOWS)/ready: pyproject.toml constraints.txt tests/platforms/wine tests/platforms/requirements.txt | $(VENV)/dev
 	rm -rf $(WINDOWS)
-	PATH="$(abspath $(BIN)):$$PATH" tests/platforms/wine $(WINDOWS) install $(NEWEST_PYTHON)
+	PATH="$(abspath $(BIN)):$$PATH" tests/platforms/wine $(WINDOWS) install $(PYTHON_VERSION)
 	@touch $@
 
 $(VENV)/examples: pyproject.toml constraints.txt | sound-python $(VENV)/python
-	@echo "installing into $(VENV): a minute or more, and 1 GB or more, the first time"
+	@echo "installing into $(VENV): minutes, and up to 6 GB with CUDA, the first time"
 	@$(INSTALL) --editable '.[examples]' > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; exit 1; }
 	@touch $@
 
@@ -273,10 +236,8 @@ $(VENV)/transformers: $(VENV)/dev
 $(TEXTS): | $(VENV)/python
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps --no-binary :all: --dest $(@D) vaderSentiment==0.5
 
-# The Azure Functions runtime declares Python 3.13, but runs on 3.11, so pip ignores that requirement.
 # emulation/ is not in the wheel: the link lets `python -m emulation` be called from any folder.
 $(VENV)/dev: pyproject.toml constraints.txt | sound-python $(VENV)/python
 	$(INSTALL) --editable '.[dev]'
-	$(INSTALL) --no-deps --ignore-requires-python azure-functions-runtime azurefunctions-extensions-base
 	@ln -sfn "$(CURDIR)/emulation" "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/emulation"
 	@touch $@ $(VENV)/examples

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Install what a client's functions need into a folder, as Azure runs it: Python 3.13 on Linux, PyTorch without CUDA.
+# Install what a client's functions need into a folder, as Azure runs it: Python 3.14 on Linux, PyTorch without CUDA.
 # Azure would do that itself, but gives it one minute, and PyTorch takes longer. If a task imports more than PyTorch,
 # NumPy and SciPy, list those packages in the file REQUIREMENTS.
 #
@@ -36,5 +36,5 @@ else
   set -- --no-deps
 fi
 python3 -m pip install --quiet --disable-pip-version-check --upgrade --no-compile --only-binary :all: \
-  --python-version 3.13 --platform manylinux_2_28_x86_64 --platform manylinux_2_17_x86_64 --platform manylinux2014_x86_64 \
+  --python-version 3.14 --platform manylinux_2_28_x86_64 --platform manylinux_2_17_x86_64 --platform manylinux2014_x86_64 \
   ${index:+--extra-index-url "$index"} --target "$folder" -r "$requirements" "$@"

@@ -29,7 +29,16 @@ _LIBRARIES: Mapping[str, Sequence[str]] = {
     "console": ("flask", "waitress", "scipy", *_REPORT, *_SECURE),
     "local": (*_CLIENT, *_REPORT, "filelock"),
     "encoders": (*_CLIENT, *_REPORT, "filelock", "transformers", "PIL"),
-    "emulators": ("gcp_storage_emulator", "functions_framework", "tomli_w", "moto", "scipy", *_REPORT, "filelock"),
+    "emulators": (
+        "gcp_storage_emulator",
+        "functions_framework",
+        "azure_functions_runtime",
+        "tomli_w",
+        "moto",
+        "scipy",
+        *_REPORT,
+        "filelock",
+    ),
 }
 """The import names of the packages to check for each optional extra of pyproject.toml."""
 _LONG_WINDOWS_PATH = 248  # characters: the default limit for a folder

@@ -34,35 +34,19 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-        with:
-          python: "3.11"
       - run: make ${{ matrix.target }}
 
   tests:
-    name: tests (Python ${{ matrix.python }}, torch ${{ matrix.torch }})
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.13"]
-        # The oldest version that pyproject.toml allows, and the newest tested one, which constraints.txt pins.
-        torch: ["2.6.0", pinned]
-        include:
-          - python: "3.14"
-            torch: pinned
     env:
       FEDBUCKET_NO_SKIPS: "1"
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-        with:
-          python: ${{ matrix.python }}
       - run: make dev transformers
-      - if: matrix.torch != 'pinned'
-        run: .venv/bin/python -m pip install "torch==${{ matrix.torch }}"
       - run: make test
-      - if: ${{ !cancelled() && matrix.python == '3.11' && matrix.torch == 'pinned' }}
+      - if: ${{ !cancelled() }}
         run: make test-long
 
   platforms:
@@ -76,7 +60,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: pip install -c constraints.txt -r tests/platforms/requirements.txt -e ".[console,local,notebook,s3]"
       - run: python -m pytest --confcutdir tests/platforms tests/platforms
 
@@ -87,8 +71,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-        with:
-          python: "3.11"
       - run: sudo apt-get install -qq -y --no-install-recommends wine wine64 binutils
       - run: make typed
       - if: ${{ !cancelled() }}

@@ -23,6 +23,7 @@ def optimizer(strategy: FedAdaptive, model: WeightFile, before: WeightFile | Non
     """Return a round's optimizer. `before` holds the moments m and v so far, and is None for the first step."""
 
     def update_second_moment(v: Values, squared_delta: Values) -> Values:
-        return v - (1 - strategy.beta_2) * squared_delta * np.sign(v - squared_delta)
+        updated: Values = v - (1 - strategy.beta_2) * squared_delta * np.sign(v - squared_delta)
+        return updated
 
     return make_adaptive_optimizer(strategy, update_second_moment, model, before)

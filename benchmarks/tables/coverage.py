@@ -143,7 +143,7 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
             is_counted = np.isnan(values)
         else:
             is_counted = np.equal(values, levels.index(line["level"]))
-        yield score_estimate("count", read(), is_counted.sum(), unit=len(rows))
+        yield score_estimate("count", read(), int(is_counted.sum()), unit=len(rows))
         yield score_estimate("share", read("share"), is_counted.mean())
     elif isinstance(column, Numeric) and not np.isnan(values).all():
         values = values[~np.isnan(values)]

@@ -83,7 +83,7 @@ def measure_curves(design: str, noise_sd: float, runs: int) -> dict[str, float]:
         last = simulate_curve(last_visits, noise_sd, generator)[-1]
         covers = last.low <= np.exp(-last.time / MEAN_SURVIVAL) <= last.high
         outcomes.append((last.time > reached, last.time < reached, covers))
-    return dict(zip(("too_late", "too_early", "coverage"), np.mean(outcomes, axis=0).tolist(), strict=True))
+    return dict(zip(("too_late", "too_early", "coverage"), np.array(outcomes).mean(axis=0).tolist(), strict=True))
 
 
 def measure_few_events(rows: int, expected_events: float, runs: int) -> float:

@@ -63,7 +63,7 @@ class Population:
             self.truth = {"auc": float(roc_auc_score(self._events, self._risks)), "predicted_over_observed": ratio}
         elif isinstance(job.loss, nn.CrossEntropyLoss):
             correct = (outputs.argmax(dim=1) == targets).double().numpy()
-            self._vectors = np.array(list(map(encode_accuracy, correct, targets.numpy()[:, None])))
+            self._vectors = np.array(list(map(encode_accuracy, correct, targets.numpy()[:, None], strict=True)))
             self.truth = {"accuracy": float(correct.mean())}
         else:
             scores = score_amount(outputs, targets)

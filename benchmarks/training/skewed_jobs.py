@@ -33,7 +33,8 @@ def divide_by_class(rows: Rows, seed: int) -> tuple[dict[str, Rows], Rows]:
         for label in sorted(set(labels.tolist())):
             members = np.flatnonzero(labels == label)
             owners[members] = random.choice(_SITES, len(members), p=random.dirichlet([_CONCENTRATION] * _SITES))
-    sites = {f"site-{site}": (inputs[owners == site], labels[owners == site]) for site in range(_SITES)}
+    owner = torch.from_numpy(owners)
+    sites = {f"site-{site}": (inputs[owner == site], labels[owner == site]) for site in range(_SITES)}
     test_inputs, test_labels = (tensor[_TRAINING_EXAMPLES:_ALL_EXAMPLES] for tensor in rows)
     return sites, (test_inputs, test_labels)
 

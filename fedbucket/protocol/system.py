@@ -43,16 +43,6 @@ def refuse_on_windows(feature: str, alternative: str = "") -> None:
         )
 
 
-def require_private_folders(version: tuple[int, int, int] = sys.version_info[:3]) -> None:
-    """Raise FedbucketError if this Python ignores the mode in `mkdir(0o700)` (CVE-2024-4030)."""
-    ignores_mode = version < (3, 11, 10) or (3, 12, 0) <= version < (3, 12, 4)
-    if WINDOWS and ignores_mode:
-        raise FedbucketError(
-            f"Python {'.'.join(map(str, version))} cannot create private folders on Windows: install Python 3.12.4 or "
-            "later, or a 3.11 from 3.11.10 on"
-        )
-
-
 def user_id() -> str:
     """Return a short name for this user, for use in a file name."""
     if sys.platform == "win32":
@@ -92,7 +82,6 @@ def admits_only(sddl: str, user: str) -> bool:
 def restrict_to_owner(path: Path) -> None:
     """Close a file or folder to other users; raises FedbucketError if a Windows drive cannot do that."""
     if sys.platform == "win32":
-        require_private_folders()
         inheritance = "OICI" if path.is_dir() else ""
         accounts = ("SY", "BA", win32.read_sid(win32.TOKEN_USER))
         entries = "".join(f"(A;{inheritance};FA;;;{account})" for account in accounts)

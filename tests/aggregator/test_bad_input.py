@@ -4,6 +4,7 @@ The safetensors package and NumPy are the reference for validity.
 """
 
 import json
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -110,7 +111,7 @@ def is_valid_update(data: bytes) -> bool:
         header = json.loads(_header_bytes(data), object_pairs_hook=_reject_duplicates)
         if "__metadata__" not in header:
             return False
-    except (safetensors.SafetensorError, ValueError, KeyError):
+    except safetensors.SafetensorError, ValueError, KeyError:
         return False
     shapes = {name: array.shape for name, array in arrays.items()}
     if shapes != SHAPES or not _metadata_fits(data):
@@ -170,10 +171,8 @@ def test_malformed_settings_raise_only_known_errors(data: bytes):
     before = contents(federation.parent_bucket)
     assert federation.events
     for event in list(federation.events):
-        try:
+        with suppress(FedbucketError):  # any other error fails the test, also inside a group
             parent_rounds.handle(federation.parent, event)
-        except* FedbucketError:
-            pass  # any other error fails the test, also inside a group
     after = contents(federation.parent_bucket)
     assert {key: after[key] for key in before} == before
 

@@ -132,13 +132,6 @@ def test_access_lists(sddl, expected):
     assert system.admits_only(sddl, "S-1-5-9") == expected
 
 
-@pytest.mark.parametrize(("old", "new"), [((3, 11, 9), (3, 11, 10)), ((3, 12, 3), (3, 12, 4))])
-def test_windows_needs_a_python_with_private_folders(windows, old, new):
-    system.require_private_folders(new)
-    with pytest.raises(FedbucketError, match="private folders"):
-        system.require_private_folders(old)
-
-
 @pytest.mark.parametrize("url", ["file:///C:/state", "file://server/share"])
 def test_windows_refuses_state_in_a_folder(windows, url):
     with pytest.raises(FedbucketError, match="WSL"):
@@ -151,8 +144,7 @@ def test_windows_refuses_torchrun(windows):
 
 
 @pytest.mark.parametrize("line", ["emulate file", "run file --emulators", "join file --cloud gcp --apply"])
-def test_windows_refuses_a_command_before_it_writes(windows, monkeypatch, line):
-    monkeypatch.setattr(system, "require_private_folders", lambda: None)
+def test_windows_refuses_a_command_before_it_writes(windows, line):
     Path("file").touch()
     result = CliRunner().invoke(main, line)
     assert result.exit_code == 1

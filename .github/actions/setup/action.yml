@@ -1,20 +1,16 @@
 name: Set up
 description: Install Python, Node, MariaDB and the programs of `make tools`. The runner's image has Chrome and gcloud.
-inputs:
-  python:
-    description: The Python version.
-    required: true
 runs:
   using: composite
   steps:
     - uses: actions/setup-python@v5
       with:
-        python-version: ${{ inputs.python }}
+        python-version-file: .python-version
         cache: pip
         cache-dependency-path: constraints.txt
     - uses: actions/setup-node@v4
       with:
-        node-version: "20"
+        node-version: "26"
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none

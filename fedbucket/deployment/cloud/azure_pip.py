@@ -10,7 +10,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import SettingsError
 
 AZURE_PIP_OPTIONS = (  # as in deploy/azure-libraries.sh
-    *("--no-compile", "--only-binary", ":all:", "--python-version", "3.13"),
+    *("--no-compile", "--only-binary", ":all:", "--python-version", "3.14"),
     *("--platform", "manylinux_2_28_x86_64", "--platform", "manylinux_2_17_x86_64"),
     *("--platform", "manylinux2014_x86_64"),
 )

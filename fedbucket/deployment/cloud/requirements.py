@@ -26,7 +26,7 @@ Variant = Literal["tables", "torch", "encoders"]
 """What a client's package can run: "tables" has no PyTorch, "torch" adds it, "encoders" adds pretrained encoders."""
 
 PIN_FILES = {"tables": "requirements-tables.txt", "torch": REQUIREMENTS, "encoders": "requirements-encoders.txt"}
-PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
+PYTHONS = {"gcp": "3.14", "azure": "3.14"}  # as in infra/modules/functions-*
 
 _COMMENT = re.compile(r"(^|\s)#.*")
 _INCLUDED_FILE = re.compile(r"-r|-c|--requirement|--constraint")
@@ -75,7 +75,7 @@ def find_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> list[str
 
     Example:
         `find_conflicts("gcp", pin_file("gcp", "torch"), [Path("project/requirements.txt")])` returns
-        `["project/requirements.txt requires numpy<2, but fedbucket pins numpy==2.4.6"]`.
+        `["project/requirements.txt requires numpy<2, but fedbucket pins numpy==2.6.0"]`.
     """
     problems = []
     by_name: defaultdict[str, list[_Line]] = defaultdict(list)

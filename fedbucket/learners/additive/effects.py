@@ -93,7 +93,8 @@ def _round_points(points: np.ndarray) -> np.ndarray:
         median_gap = float(np.median(np.diff(points)))
     step_exponent = np.floor(np.log10(_MAX_ROUNDING_STEP * median_gap))
     decimals = int(np.clip(-step_exponent, -_MAX_DECIMALS, _MAX_DECIMALS))
-    return np.unique(points.round(decimals)) + 0.0  # adding 0 turns −0.0 into 0.0
+    rounded: Floats = np.unique(points.round(decimals)) + 0.0  # adding 0 turns −0.0 into 0.0
+    return rounded
 
 
 def _name_points(term: Term, points: np.ndarray) -> tuple[str, ...] | tuple[float, ...]:

@@ -67,7 +67,8 @@ class Pair(NamedTuple):
     @property
     def table(self) -> Floats:
         """The interaction's effects, shape (nodes of the first column, nodes of the second column)."""
-        return self.left @ self.right.T
+        effects: Floats = self.left @ self.right.T
+        return effects
 
 
 def read_pairs(state: State, inputs: int) -> np.ndarray:

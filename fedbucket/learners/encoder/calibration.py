@@ -64,7 +64,8 @@ def sum_rows(risks: Floats, targets: NDArray[Any], weights: Floats) -> Floats:
     contributions: Floats = np.column_stack(
         [_GAP_WEIGHT * gaps, _RESIDUAL_WEIGHT * residuals, _SLOPE_WEIGHT * risks * (1 - risks)]
     )
-    return weights @ contributions
+    sums: Floats = weights @ contributions
+    return sums
 
 
 def step(state: State, total: Total, rows: float) -> State:

@@ -46,4 +46,5 @@ def multiply(rows: Floats, weights: Floats) -> Floats:
     """
     clipped = np.clip(weights, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
     grid_weights = np.trunc(clipped / _WEIGHT_STEP) * _WEIGHT_STEP
-    return rows @ grid_weights
+    products: Floats = rows @ grid_weights
+    return products

@@ -173,7 +173,7 @@ class HeadLearner(SumLearner):
         residuals = class_probabilities(multiply(features, lookahead_weights))  # shape (n, classes)
         residuals[np.arange(len(targets)), targets] -= 1
         residuals = limit_norms(residuals, _RESIDUAL_CLIP)  # clips, and rescales to norms of at most 1
-        gradient = (features.T @ (residuals * row_weights[:, None])).ravel()
+        gradient: Floats = (features.T @ (residuals * row_weights[:, None])).ravel()
         if not self._is_exact:
             return gradient
 

@@ -149,11 +149,11 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     # Bin i ends at edge i. `covering_bin` has the lowest edge that clips few enough rows. `affordable_bin` has the
     # highest edge with noise_sd × edge² / rows ≤ `_AFFORDABLE_NOISE`.
     covers_enough = cumulative >= (1 - _MAX_CLIPPED_SHARE) * rows  # for each bin, from the first occupied one
-    covering_bin = occupied[0] + int(np.argmax(covers_enough))
+    covering_bin = int(occupied[0] + np.argmax(covers_enough))
     noise_by_edge = noise_sd * _ERROR_EDGES**2
     num_affordable_edges = int(np.searchsorted(noise_by_edge, _AFFORDABLE_NOISE * rows, side="right"))
     affordable_bin = num_affordable_edges - 1
     # Take the higher of the two, but never go beyond the last occupied bin. The histogram's top bin has no upper edge,
     # so the last edge stands in for it.
-    limit_bin = min(max(covering_bin, affordable_bin), last, len(_ERROR_EDGES) - 1)
+    limit_bin = min(max(covering_bin, affordable_bin), int(last), len(_ERROR_EDGES) - 1)
     return float(_ERROR_EDGES[limit_bin])

@@ -57,7 +57,7 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
             rows. It is needed because noise can hide a small count of held-out rows above the cap, even if their
             amounts are very large.
     """
-    sums = map(estimate_from_sd, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist())
+    sums = map(estimate_from_sd, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist(), strict=True)
     rows, predicted, observed, squares, amounts_above_cap, predictions_above_cap = sums
     share_above = divide_sums(amounts_above_cap, rows)
     if share_above is None or rows.value < _MIN_ROWS:

@@ -148,7 +148,7 @@ def _with_twins(value: Any, twins: _Twins) -> Any:
         return value if function is value.__func__ else MethodType(function, value.__self__)
     if type(value) is tuple:
         items = tuple(_with_twins(item, twins) for item in value)
-        return value if all(map(is_, items, value)) else items
+        return value if all(map(is_, items, value, strict=True)) else items
     if type(value) is partial:
         keywords = {name: _with_twins(item, twins) for name, item in value.keywords.items()}
         rebuilt = partial(_with_twins(value.func, twins), *_with_twins(value.args, twins), **keywords)

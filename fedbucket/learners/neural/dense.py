@@ -119,5 +119,5 @@ def _encode(column: Numeric | Category | Date, values: Floats) -> Floats:
     scaled = (2 * clipped - low - high) / (high - low)
     inputs = [np.nan_to_num(scaled)]
     if column.missing == "column":
-        inputs.append(np.isnan(values))
+        inputs.append(np.isnan(values).astype(scaled.dtype))
     return np.column_stack(inputs)

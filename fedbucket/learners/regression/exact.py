@@ -208,7 +208,7 @@ class ExactLearner(SumLearner):
             persons = np.arange(len(rows))
         person_count = 0
         if self._table.person and len(persons):
-            person_count = persons.max() + 1  # indices start at 0
+            person_count = int(persons.max()) + 1  # indices start at 0
         person_scores = np.zeros((person_count, self._term_count))
         responses = families.response_of(self._design, state, rows.values)
 

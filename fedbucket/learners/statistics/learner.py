@@ -83,7 +83,8 @@ class StatisticsLearner(HistogramLearner):
             centre, radius = limits[name]
             scaled = _scale_values(rows.values[name], centre, radius)
             sums.append((scaled * rows.weights).sum())
-        return np.concatenate([self._count_histograms(state, rows), sums]) / self._row_norm
+        vector: Floats = np.concatenate([self._count_histograms(state, rows), sums]) / self._row_norm
+        return vector
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the tensors that a round changes. Counts are not scaled up to compensate for absent clients."""

@@ -146,7 +146,7 @@ class _Tally:
             labels = [_find_level(table, name, index) for name, index in zip(split.columns, level_indices, strict=True)]
             if _UNLISTED in labels and not split.counts_unlisted:
                 continue
-            level_conditions = map(_name_level, split.columns, labels)
+            level_conditions = map(_name_level, split.columns, labels, strict=False)
             name = " and ".join([*level_conditions, *number_conditions])
             # Rows belong to at least one person, even if none has an identifier.
             yield CountedRows(name, max(1, size), unit, split.is_term, split.is_binding)

@@ -137,7 +137,7 @@ class RangeFinder:
                 has_lost_values = self._is_searching(name, refined)
                 estimates.append(previous if has_lost_values else refined)
 
-        next_cuts = map(self._choose_cuts, self._columns, estimates)
+        next_cuts = map(self._choose_cuts, self._columns, estimates, strict=True)
         masses = [np.pad(estimate.mass, (0, _MAX_CELLS - len(estimate.mass))) for estimate in estimates]
         return {
             "ranges.cuts": np.array([pad(cuts, _MAX_CUTS) for cuts in next_cuts]),

@@ -49,7 +49,9 @@ def read_scale_fields(model: WeightFile, open_first_model: Callable[[], WeightFi
         columns = read_scales(model, of_targets=of_targets)
         if columns:
             initial = read_scales(open_first_model(), of_targets=of_targets)
-            fields[field] = list(map(_mark_inherited, columns, initial or [{"status": "unfitted"}] * len(columns)))
+            fields[field] = list(
+                map(_mark_inherited, columns, initial or [{"status": "unfitted"}] * len(columns), strict=False)
+            )
     return fields
 
 

@@ -5,9 +5,10 @@ that number, and the right child gets the number s + 1.
 """
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.learners.trees.binning import LARGEST, bin_rows
 from fedbucket.learners.trees.forest import UNUSED
@@ -83,7 +84,7 @@ def list_trees(model: BoostedTrees) -> Iterator[Tree]:
 
 def _find_missing_bins(model: BoostedTrees) -> list[int]:
     """Return the bin of a missing value in each input."""
-    empty_row = {}
+    empty_row: dict[str, NDArray[Any]] = {}
     for name, column in model.table.features.items():
         if isinstance(column, Category):
             unlisted_level = len(column.levels)  # the index after the last listed level

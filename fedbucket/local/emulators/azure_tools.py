@@ -1,19 +1,13 @@
-"""Find the two tools that the emulated Azure needs: Azurite and the Azure Functions runtime.
-
-The extra `emulators` cannot always install them, so this module also provides the installation commands.
-"""
+"""Find Azurite, the Azure Storage emulator. It is a Node.js package, which the extra `emulators` cannot install."""
 
 import os
 import shlex
 import shutil
-import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 from fedbucket.protocol.errors import FedbucketError
 
-AZURITE_VERSION = "3.35.0"  # azurite.js hooks into this version's access log
-RUNTIME_PINS = ("azure-functions-runtime==1.3.0", "azurefunctions-extensions-base==1.2.0")
+AZURITE_VERSION = "3.38.0"  # azurite.js hooks into this version's access log
 _BLOB_SERVICE = "node_modules/azurite/dist/src/blob/main.js"
 _IN_CHECKOUT = Path(__file__).resolve().parents[3] / ".cache/azurite"  # where `make azurite` installs it
 
@@ -35,15 +29,12 @@ def format_azurite_command() -> str:
 
 
 def list_missing_tools() -> dict[str, str]:
-    """Return the command that installs each missing tool, by the tool's name."""
+    """Return how to install each missing tool, by the tool's name."""
     missing = {}
     if find_azurite() is None:
         if shutil.which("node") is None or shutil.which("npm") is None:
-            missing["Node.js with npm (this command is Debian's)"] = "sudo apt-get install nodejs npm"
+            missing["Node.js 26 with npm"] = "download it from https://nodejs.org"
         missing["Azurite, the Azure Storage emulator"] = format_azurite_command()
-    if find_spec("azure_functions_runtime") is None:  # its metadata requires Python 3.13, but it runs on 3.11
-        pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--ignore-requires-python", *RUNTIME_PINS]
-        missing["The Azure Functions runtime"] = shlex.join(pip)
     return missing
 
 

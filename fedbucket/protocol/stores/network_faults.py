@@ -33,9 +33,9 @@ _CERTIFICATE = (
     "AWS_CA_BUNDLE to a file that includes its root certificate. Otherwise check the endpoint and this machine's clock"
 )
 _STRICT_CERTIFICATE = (
-    "a TLS certificate fails the strict check of Python 3.13 ({reason}), as some from TLS inspection do: install "
-    "fedbucket with Python 3.12, or ask your network's administrator for certificates that conform to RFC 5280. Keep "
-    "the root certificate in REQUESTS_CA_BUNDLE and AWS_CA_BUNDLE"
+    "a TLS certificate fails Python's strict check ({reason}), as some from TLS inspection do: ask your network's "
+    "administrator for certificates that conform to RFC 5280, or to exempt the storage and login hosts. Keep the root "
+    "certificate in REQUESTS_CA_BUNDLE and AWS_CA_BUNDLE"
 )
 # OpenSSL's codes of the errors that only VERIFY_X509_STRICT raises, such as X509_V_ERR_CA_BCONS_NOT_CRITICAL (89).
 _STRICT_VERIFY_CODES = range(80, 94)

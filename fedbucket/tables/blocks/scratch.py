@@ -36,7 +36,6 @@ _FOLDER_ADVICE = f"name another folder with `scratch` in client.toml or with {VA
 
 def scratch_root(configured: str | Path | None = None) -> Path:
     """Return this user's scratch folder, inside `configured`, $FEDBUCKET_SCRATCH or the system's temporary folder."""
-    system.require_private_folders()
     default = os.environ.get(VARIABLE) or tempfile.gettempdir()  # noqa: TID251 - a per-machine setting, like TMPDIR
     return Path(configured or default).absolute() / f"fedbucket-{system.user_id()}"
 

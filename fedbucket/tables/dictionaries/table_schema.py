@@ -47,7 +47,6 @@ def _as_list(names: Any) -> Any:
 
 _Text = Annotated[str, BeforeValidator(_format_value)]
 # Each list stops at its first mistake, because every reported one takes a kilobyte.
-# Not pydantic's `FailFast`, which is unhashable: Python 3.11.7 cannot make a type with it optional.
 _Texts = Annotated[list[_Text], Field(fail_fast=True)]
 _Names = Annotated[list[str], Field(fail_fast=True), BeforeValidator(_as_list)]
 

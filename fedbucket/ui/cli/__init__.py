@@ -15,7 +15,6 @@ from click.shell_completion import CompletionItem
 
 from fedbucket._version import __version__
 from fedbucket.protocol import system
-from fedbucket.protocol.errors import FedbucketError
 from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 from fedbucket.ui.cli.new_overview import make_help_command
 from fedbucket.ui.cli.signals import unwinding_on_signals
@@ -227,10 +226,6 @@ def main(context: click.Context) -> None:
     Commands and settings call a site "client", the coordinator "parent", and a study "federation".
     """
     atexit.register(gc.freeze)  # skips a slow last garbage collection of PyTorch's objects
-    try:
-        system.require_private_folders()
-    except FedbucketError as error:
-        raise click.ClickException(str(error)) from error
     exits_like_ctrl_c = context.invoked_subcommand in _EXIT_LIKE_CTRL_C
     context.with_resource(unwinding_on_signals(exits_like_ctrl_c))
     _delete_abandoned_copies()

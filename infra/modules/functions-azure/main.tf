@@ -80,7 +80,7 @@ resource "azapi_resource" "app" {
       httpsOnly                 = true
       keyVaultReferenceIdentity = var.identity.id # for settings from Key Vault
       functionAppConfig = {
-        runtime             = { name = "python", version = "3.13" } # from this version, the app's imports are isolated from the worker's
+        runtime             = { name = "python", version = "3.14" } # from 3.13 on, the app's imports are isolated from the worker's
         scaleAndConcurrency = { instanceMemoryMB = var.memory_mb, maximumInstanceCount = var.max_instances }
         siteUpdateStrategy  = { type = "RollingUpdate" } # lets running calls finish; by default they are killed
         deployment = {

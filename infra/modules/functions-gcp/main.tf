@@ -77,10 +77,10 @@ resource "google_cloudfunctions2_function" "this" {
   labels       = var.labels
 
   build_config {
-    runtime               = "python312"
+    runtime               = "python314"
     entry_point           = each.key
     docker_repository     = local.repository.id
-    environment_variables = var.build_environment
+    environment_variables = merge({ GOOGLE_PYTHON_PACKAGE_MANAGER = "pip" }, var.build_environment) # the default, uv, ignores pip's settings
     service_account       = "projects/${var.project_id}/serviceAccounts/${google_service_account.this["build"].email}"
     source {
       storage_source {

@@ -84,11 +84,9 @@ def test_compatible_requirement_is_accepted(tmp_path, line):
 
 
 def test_markers_use_each_clouds_python_version(tmp_path):
-    """The functions run Python 3.12 on Google Cloud, and 3.13 on Azure."""
-    line = "numpy<2; python_version < '3.13'"
-    assert len(conflicts(tmp_path, line, cloud="gcp")) == 1
-    assert conflicts(tmp_path, line, cloud="azure") == []
     for cloud, python in PYTHONS.items():
+        assert len(conflicts(tmp_path, f"numpy<2; python_version == '{python}'", cloud=cloud)) == 1
+        assert conflicts(tmp_path, f"numpy<2; python_version < '{python}'", cloud=cloud) == []
         module = (ROOT / f"infra/modules/functions-{cloud}/main.tf").read_text()
         major, minor = python.split(".")
         assert re.search(rf"runtime .*{major}\.?{minor}", module)

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping
-from importlib.metadata import PackageNotFoundError, distributions, requires
+from importlib.metadata import PackageNotFoundError, requires
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -17,7 +17,6 @@ import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 from packaging.requirements import Requirement
-from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[3]
@@ -33,7 +32,7 @@ EXTRAS = {
         "client/requirements-encoders.txt": ("encoders",),
     }.items()
 }
-PYTHONS = ("3.11", "3.12", "3.13")  # the versions that the cloud functions run
+PYTHONS = ("3.14",)  # the versions that the cloud functions run
 # The GPU packages that the Makefile leaves out of the requirements.
 (CUDA_LINE,) = re.findall(r"^CUDA := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
 CUDA = set(CUDA_LINE.split())
@@ -71,20 +70,6 @@ def test_function_lists_exactly_its_transitive_needs(function: str, version: str
     listed = read_requirements(ROOT / function)
     applicable = {name for name, pin in listed.items() if applies(pin, version)}
     assert applicable == transitive_names(direct_requirements(function), version), "run `make requirements`"
-
-
-@pytest.mark.lengthy
-def test_the_pins_allow_the_python_of_debian_12():
-    """Debian 12 ships Python 3.11.2."""
-    pins = read_requirements(ROOT / "constraints.txt")
-    pinned = [package for package in distributions() if canonicalize_name(package.name) in pins]
-    needed = transitive_names(list(declared_requirements("dev")), "3.11")
-    bounds = {
-        canonicalize_name(package.name): SpecifierSet(package.metadata.get("Requires-Python", "")) for package in pinned
-    }
-    for name, bound in bounds.items():
-        if name in needed:
-            assert "3.11.2" in bound, name
 
 
 def read_requirements(path: Path) -> dict[str, Requirement]:

@@ -36,7 +36,7 @@ case $call in
   "gcloud scheduler locations list "*) printf '%s\n' europe-west1 north1 south2 ;;
   "az version "*) echo "${AZ_VERSION:-2.87.0}" ;;
   "az account show "*" --query id "*) echo 00000000-0000-4000-8000-000000000000 ;;
-  "python3 -m venv "*) mkdir -p "$3/bin" && ln -s "$STAND_INS/pip" "$3/bin/pip" && ln -s "$STAND_INS/python" "$3/bin/python" ;;
+  "python3.14 -m venv "*) mkdir -p "$3/bin" && ln -s "$STAND_INS/pip" "$3/bin/pip" && ln -s "$STAND_INS/python" "$3/bin/python" ;;
   "pip install "*) ln -s "$FEDBUCKET" "${0%/*}/fedbucket" ;;
   "fedbucket status") echo "trial: finished after 3 rounds" ;;
   "fedbucket doctor "*) printf '%s\n' "ok     timer trigger" "WRONG  alerts  off" "${FINDS:-}" && exit 1 ;;

@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.support.patience import WAIT_TIMEOUT
 
 ROOT = Path(__file__).parents[3]
-_REPLACED_PROGRAMS = ("gcloud", "az", "terraform", "python3", "python", "pip", "fedbucket", "sleep")
+_REPLACED_PROGRAMS = ("gcloud", "az", "terraform", "python3", "python3.14", "python", "pip", "fedbucket", "sleep")
 
 
 @dataclass(frozen=True)

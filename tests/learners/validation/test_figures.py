@@ -166,7 +166,7 @@ def test_the_random_effects_summary_is_dersimonian_and_lairds():
     values = np.array([0.1, 0.9, 0.4, -0.3])
     errors = np.array([0.1, 0.3, 0.2, 0.15])
     expected = combine_effects(values, errors**2, "dl")
-    summary = pool(list(map(estimate_from_sd, values, errors)), "identity")
+    summary = pool(list(map(estimate_from_sd, values, errors, strict=True)), "identity")
     assert (summary.mean.value, summary.tau_squared, summary.i_squared) == pytest.approx(
         (expected.mean_effect_re, expected.tau2, expected.i2)
     )

@@ -216,13 +216,10 @@ def test_earlier_run_and_foreign_folder_are_preserved(tmp_path):
 def test_azure_option_names_missing_tools(tmp_path, monkeypatch):
     create(tmp_path)
     monkeypatch.setenv("PATH", "")
-    monkeypatch.setitem(sys.modules, "azure_functions_runtime", None)
     error = run("emulate", tmp_path / "loop/federation.toml", "--cloud", "azure", "--out", tmp_path / "run").stderr
-    for command in ("install nodejs", "npm install --prefix", "pip install --no-deps"):
+    for command in ("Node.js 26", "npm install --prefix"):
         assert command in error
-    # The advice must name the versions that the project itself pins.
-    constraints = (ROOT / "constraints.txt").read_text().split()
-    assert set(azure_tools.RUNTIME_PINS) <= set(constraints)
+    # The advice must name the version that the project itself pins.
     assert f"AZURITE_VERSION := {azure_tools.AZURITE_VERSION}" in (ROOT / "Makefile").read_text()
 
 

@@ -203,8 +203,8 @@ def test_invalid_grant_names_the_clock_or_the_login(connect, monkeypatch, descri
         store.stat("a")
 
 
-@pytest.mark.parametrize("is_strict", [True, False], ids=["python 3.13", "python 3.12"])
-def test_a_nonconforming_root_names_a_python_that_accepts_it(connect, is_strict, tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_strict", [True, False], ids=["strict", "lenient"])
+def test_a_nonconforming_root_is_named_as_the_cause(connect, is_strict, tmp_path, monkeypatch):
     add_extension = x509.CertificateBuilder.add_extension
     create_context = urllib3.connection.create_urllib3_context
 
@@ -222,7 +222,7 @@ def test_a_nonconforming_root_names_a_python_that_accepts_it(connect, is_strict,
         monkeypatch.setenv("REQUESTS_CA_BUNDLE", variables["REQUESTS_CA_BUNDLE"])
         store = connect("gs://bucket", f"https://localhost:{free_port()}", variables["https_proxy"])
         if is_strict:
-            assert "Python 3.12" in read_error(store)
+            assert "RFC 5280" in read_error(store)
         else:
             with pytest.raises(AccessDenied):  # the request has reached the store
                 list(store.list(""))

@@ -37,7 +37,7 @@ OTHER_COLUMNS = {
     "days": RANDOM.integers(1, 365, ROWS),
     "salary": RANDOM.integers(20, 200, ROWS) * 1000,
     "bmi": RANDOM.normal(26, 4, ROWS).round(1),
-    "admitted": np.datetime64("2020-01-01") + SHUFFLED_PERSONS,
+    "admitted": np.datetime64("2020-01-01") + SHUFFLED_PERSONS * np.timedelta64(1, "D"),
     "diagnosis": [f"{'ACEIJK'[person % 6]}{person % 97:02}" for person in SHUFFLED_PERSONS],
 }
 

@@ -754,9 +754,9 @@ def test_missing_azurite_names_the_install_command(
 @pytest.mark.parametrize(
     ("python", "arguments", "expected"),
     [
-        (None, ["PYTHON=python3.99"], "PYTHON=python3.99: there is no such program; expected Python ≥ 3.11"),
-        ("3.9", [], ".venv is of Python 3.9, expected ≥ 3.11: make clean removes it"),
-        ("3.10", [], ".venv is of Python 3.10, expected"),
+        (None, ["PYTHON=python3.99"], "PYTHON=python3.99: there is no such program; expected Python 3.14"),
+        ("3.9", [], ".venv is of Python 3.9, expected 3.14: make clean removes it"),
+        ("3.13", [], ".venv is of Python 3.13, expected"),
         ("3.99", [f"PYTHON={sys.executable}"], ".venv is of Python 3.99, not of PYTHON="),
     ],
 )

@@ -41,7 +41,7 @@ def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
     """Return whether any row's gradient, with the same random numbers, changes when the rows come in reverse order."""
     forwards = sketch_gradients(general, rows, weights={})
     backwards = sketch_gradients(general, rows[::-1], weights={})
-    return any(map(sketches_differ, forwards, reversed(backwards)))
+    return any(map(sketches_differ, forwards, reversed(backwards), strict=False))
 
 
 def sketch_gradients(general: GeneralPath, rows: Sequence[Row], weights: Mapping[str, Tensor]) -> list[Tensor | None]:

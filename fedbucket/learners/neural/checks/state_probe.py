@@ -66,7 +66,7 @@ class StateProbe:
         yield
         # The reverse order also reveals state that lasts for only a few examples.
         after = _sketch_at_initial_weights(task, module, own_model, rows[::-1])
-        if any(map(sketches_differ, before, reversed(after))):
+        if any(map(sketches_differ, before, reversed(after), strict=False)):
             self._has_refused = True
             raise UnsupportedModel(f"{task.path}: {_KEEPS_STATE}")
         self._passed_rounds += 1

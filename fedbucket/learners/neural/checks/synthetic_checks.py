@@ -154,7 +154,7 @@ def _loses_output_gradient(task: Task, output: Any, targets: Any, rows: int) -> 
     if not has_output_per_row:
         return False
     batch_gradients, row_gradients = _output_gradients(task, output, targets)
-    return any(map(_vanishes, batch_gradients, row_gradients))
+    return any(map(_vanishes, batch_gradients, row_gradients, strict=False))
 
 
 def _loses_weight_gradient(task: Task, module: Module, inputs: Any, targets: Any, row_count: int) -> bool:

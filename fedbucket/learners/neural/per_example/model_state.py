@@ -120,10 +120,10 @@ class _Containers:
 
         has_same_lengths = list(map(len, self._views)) == self._lengths
         current_items = chain.from_iterable(self._views)
-        if has_same_lengths and all(map(is_, current_items, self._items)):
+        if has_same_lengths and all(map(is_, current_items, self._items, strict=True)):
             return
         for container, contents in self._filled:
-            if not all(map(_holds_same_objects, _list_views(container), contents)):
+            if not all(map(_holds_same_objects, _list_views(container), contents, strict=False)):
                 _refill(container, contents)
 
 
@@ -304,7 +304,7 @@ def _list_views(container: Any) -> list[Any]:
 def _holds_same_objects(view: Any, items: list[Any]) -> bool:
     if len(view) != len(items):
         return False
-    return all(map(is_, view, items))
+    return all(map(is_, view, items, strict=True))
 
 
 def _refill(container: Any, contents: list[list[Any]]) -> None:

@@ -72,7 +72,7 @@ def _update_until_settled(derived: _DerivedBuffers) -> None:
         before = [derived.layer.get_buffer(name).clone() for name in derived.names]
         derived.update()
         after = [derived.layer.get_buffer(name) for name in derived.names]
-        if all(map(_has_settled, before, after)):
+        if all(map(_has_settled, before, after, strict=True)):
             return
 
 

@@ -213,7 +213,7 @@ class SiteScorer:
         with warnings.catch_warnings(action="ignore"):
             classes_after = classes.sketch(backwards=True) if classes else []
             after = [scorer.sketch(row) for row in reversed(rows)][::-1]
-        if self._has_found_state or not all(map(_agree, before + classes_before, after + classes_after)):
+        if self._has_found_state or not all(map(_agree, before + classes_before, after + classes_after, strict=False)):
             self._has_found_state = True
             raise UnsupportedModel(f"{task.path}: {_KEEPS_STATE}")
 

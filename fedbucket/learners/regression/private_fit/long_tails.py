@@ -95,7 +95,8 @@ class _FittedResponse:
     @property
     def _variance(self) -> np.float64:
         """The response's mean variance at a dispersion of 1. For a Gaussian response, it is therefore about 1."""
-        return np.float64(self._intercept_information[-1])
+        variance: np.float64 = np.float64(self._intercept_information[-1])
+        return variance
 
     @property
     def _distance_from_middle(self) -> float:

@@ -129,8 +129,8 @@ run "the_settings_are_what_the_functions_read" {
     error_message = "Expected these settings, none of them a key, and no AzureWebJobsStorage, which the host takes for a connection string."
   }
   assert {
-    condition     = azapi_resource.app.body.properties.functionAppConfig.runtime == { name = "python", version = "3.13" } && azurerm_service_plan.this.sku_name == "FC1"
-    error_message = "Expected Python 3.13 on Flex Consumption."
+    condition     = azapi_resource.app.body.properties.functionAppConfig.runtime == { name = "python", version = "3.14" } && azurerm_service_plan.this.sku_name == "FC1"
+    error_message = "Expected Python 3.14 on Flex Consumption."
   }
   assert {
     condition     = azapi_resource.app.body.properties.functionAppConfig.scaleAndConcurrency == { instanceMemoryMB = 2048, maximumInstanceCount = 40 }

@@ -77,8 +77,8 @@ run "two_functions_of_one_zip_as_the_same_identity" {
     error_message = "Expected the two entry points."
   }
   assert {
-    condition     = alltrue([for each in google_cloudfunctions2_function.this : each.service_config[0].service_account_email == "run@p.iam.gserviceaccount.com" && each.build_config[0].runtime == "python312"])
-    error_message = "Expected the identity that was given, and Python 3.12."
+    condition     = alltrue([for each in google_cloudfunctions2_function.this : each.service_config[0].service_account_email == "run@p.iam.gserviceaccount.com" && each.build_config[0].runtime == "python314"])
+    error_message = "Expected the identity that was given, and Python 3.14."
   }
   assert {
     condition     = alltrue([for each in google_cloudfunctions2_function.this : each.service_config[0].environment_variables == tomap({ FEDBUCKET_PARENT = "bucket = \"gs://b\"", FEDBUCKET_ALERTS = "true" })])
@@ -118,8 +118,8 @@ run "the_build_gets_its_environment" {
     build_environment = { PIP_EXTRA_INDEX_URL = "https://packages.example" }
   }
   assert {
-    condition     = alltrue([for each in google_cloudfunctions2_function.this : each.build_config[0].environment_variables == tomap({ PIP_EXTRA_INDEX_URL = "https://packages.example" })])
-    error_message = "Expected both builds to see it."
+    condition     = alltrue([for each in google_cloudfunctions2_function.this : each.build_config[0].environment_variables == tomap({ GOOGLE_PYTHON_PACKAGE_MANAGER = "pip", PIP_EXTRA_INDEX_URL = "https://packages.example" })])
+    error_message = "Expected both builds to see it, and to install with pip."
   }
 }
 
