@@ -289,7 +289,7 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str, trigg
             if not frozen.record.stopped:
                 require_current_methods(settings)
             return _aggregate_frozen(parent, settings, frozen, event_id, trigger)
-        except (CohortUnreadable, RetiredStudy):
+        except CohortUnreadable, RetiredStudy:
             if not discard_if_stopped(parent.store, settings, round_):
                 raise
             return False

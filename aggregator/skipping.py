@@ -62,7 +62,7 @@ def extend_deadline(store: Store, settings: FederationSettings, round_: int, una
             continue
         try:
             announcement = store.stat(str(keys.Announcement(settings.name, client, round_)))
-        except (NotFound, Refused):  # a client can create an object that the parent may not read
+        except NotFound, Refused:  # a client can create an object that the parent may not read
             continue
         if _is_awaited(store, settings, round_, client, missed):
             starts.append(announcement.created)

@@ -175,7 +175,7 @@ def memory(group: int, field: str) -> list[float]:
                 fields = dict(line.split(":", 1) for line in lines)
                 kibibytes, _unit = fields[field].split()
                 sizes.append(int(kibibytes) / 1024)
-        except (OSError, KeyError):
+        except OSError, KeyError:
             continue  # the process has exited
     return sizes
 

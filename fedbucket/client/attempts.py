@@ -173,7 +173,7 @@ def attempting(
     try:
         with _marking_long_attempt(state, federation, round_, lifetime):
             yield
-    except (TaskError, SettingsError, PrivacyError):
+    except TaskError, SettingsError, PrivacyError:
         failed = True
         raise
     except KeyboardInterrupt:

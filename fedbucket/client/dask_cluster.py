@@ -158,7 +158,7 @@ class Cluster:
             yield
         except BlockLost as error:
             raise BlockLost(f"{error}. Every Dask worker needs that folder, under the same path and user") from error
-        except (FedbucketError, MemoryError):
+        except FedbucketError, MemoryError:
             raise
         except Exception as error:  # Dask's errors have no common base
             if isinstance(error, KilledWorker):

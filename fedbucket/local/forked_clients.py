@@ -81,7 +81,7 @@ class Fork:
         try:
             outcomes, created, sizes = self._connection.recv()
             contents = _receive_objects(self._connection.fileno(), sizes)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             for future, _ in self._jobs:
                 future.set_exception(BrokenProcessPool("a fork of this process died"))
             return

@@ -159,7 +159,7 @@ def _list_path_parts(location: Iterable[int | str], content: Any) -> Iterator[in
         yield part
         try:
             current = current[part]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             current = None
 
 

@@ -164,7 +164,7 @@ def _list_imports(name: str, code: bytes) -> tuple[str, ...]:
     try:
         with warnings.catch_warnings(action="ignore"):
             tree = ast.parse(code)
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return ()  # the error is reported later, when the module is loaded
     package = name.split("/")[:-1]
     modules = []

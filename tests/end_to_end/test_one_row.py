@@ -62,7 +62,7 @@ def test_one_row_cannot_prevent_an_answer(model, data, extra, seed):
         study = table_settings(examples=30, **data.draw(studies(model)))
         # Called only for its exception, to discard a study that the coordinator could not start.
         describe_noise_level(study, first_model(None, study))
-    except (SettingsError, PrivacyError):
+    except SettingsError, PrivacyError:
         reject()
     learner = kind_of(study).learner
     generator = np.random.default_rng(seed)

@@ -182,7 +182,7 @@ def test_parent_cannot_detect_a_targeted_person(tmp_path, text_encoder, model):
 def test_no_row_changes_the_verdict_on_any_settings(model, data, extra):
     try:
         study = table_settings(examples=30, **data.draw(studies(model)))
-    except (SettingsError, PrivacyError):
+    except SettingsError, PrivacyError:
         reject()
     with TemporaryDirectory() as folder:
         without_row = judge_table(write_rows(Path(folder, "without.csv"), ORDINARY), study.table)

@@ -67,7 +67,7 @@ def event(data: bytes) -> None:
     """A cloud notification yields complete events or raises InvalidEvent."""
     try:
         payload = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return  # the parsers are only ever given decoded JSON
     for parse in (from_event_grid, _from_gcs):
         try:

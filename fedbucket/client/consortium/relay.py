@@ -180,7 +180,7 @@ def _list_studies_if_admitted(member: Member, consortium: str) -> list[str] | No
     """
     try:
         return list_open_studies(member, consortium)
-    except (NotFound, StoreUnavailable):
+    except NotFound, StoreUnavailable:
         raise
     except StoreError as error:  # not only AccessDenied: across clouds, a member has no credentials until admission
         if list_studies(member.state, consortium):

@@ -98,7 +98,7 @@ def require_complete_ledger(
     for membership in client.settings.consortium:
         try:
             compare_ledger(client, membership, in_round=in_round)
-        except (StoreError, OSError):
+        except StoreError, OSError:
             if membership.name == keys.consortium_of(study):
                 raise
     problem = describe_uncharged(list_uncharged(client, approvals))
@@ -312,7 +312,7 @@ def _refers_to_ledger_entry(parent: Store, answer: keys.Answer) -> bool:
     """Return whether an upload's metadata names a ledger entry. An upload made by another tool names no entry."""
     try:
         return ENTRY in open_weights(parent, str(answer)).layout.metadata
-    except (InvalidTensorFile, NotFound):
+    except InvalidTensorFile, NotFound:
         return False
 
 

@@ -98,7 +98,7 @@ def count_unerased(store: Store, federation: str) -> int:
     """Return how many removable objects of a deleted study the caller can still list, in any version."""
     try:
         plan = plan_parent_deletion(store, federation)
-    except (AccessDenied, RunStopped):  # a site's view of the study
+    except AccessDenied, RunStopped:  # a site's view of the study
         return 0
     current_keys = {info.key for info in plan.removed}
     versioned_keys = {version.key for version in plan.versions if version.size}

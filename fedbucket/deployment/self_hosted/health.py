@@ -73,7 +73,7 @@ class HealthFolder:
         """Return the last report; None if it is unreadable, or if this user has not run the client on this machine."""
         try:
             return Health.from_bytes((self.path / "health.json").read_bytes(), str(self.path))
-        except (OSError, InvalidDocument):
+        except OSError, InvalidDocument:
             return None
 
     def write(self, health: Health) -> None:
@@ -102,7 +102,7 @@ class HealthFolder:
         """Return the error that ended a study's script; None if there is none, or if it is unreadable."""
         try:
             return Problem.from_bytes(self._script_file(study).read_bytes(), str(self.path))
-        except (OSError, InvalidDocument):
+        except OSError, InvalidDocument:
             return None
 
     def _script_file(self, study: str) -> Path:
@@ -214,7 +214,7 @@ def _list_children(path: Path) -> list[Path]:
     """Return a folder's entries, or none if there are too many to check every second, as in a folder of images."""
     try:
         children = list(islice(path.iterdir(), _MAX_CHILDREN + 1))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     if len(children) <= _MAX_CHILDREN:
         return sorted(children)
@@ -224,7 +224,7 @@ def _list_children(path: Path) -> list[Path]:
 def _read_stamp(path: Path) -> tuple[int, int, int] | None:
     try:
         status = path.stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     changed = status.st_mtime_ns if system.WINDOWS else status.st_ctime_ns  # its ctime is the time of creation
     return status.st_ino, status.st_size, changed

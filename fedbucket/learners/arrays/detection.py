@@ -32,7 +32,7 @@ def _is_array_source(source: bytes) -> bool:
     try:
         with warnings.catch_warnings(action="ignore"):
             symbols = symtable.symtable(source.decode("utf-8-sig", "replace"), "task", "exec").get_symbols()
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return True  # loading it then reports the syntax error, and not that torch is missing
     defined_names = {symbol.get_name() for symbol in symbols if symbol.is_assigned() or symbol.is_imported()}
     return _defines_array_task(defined_names)

@@ -90,7 +90,7 @@ class EncoderSite(SumSite):
             return []
         try:
             tokenizer = read_tokenizer(self._encoder, self._folder)
-        except (TaskError, StoreError):  # `list_missing_requirements` reports it
+        except TaskError, StoreError:  # `list_missing_requirements` reports it
             return []
         warning = warn_of_script(self._encoder.name, tokenizer, [self._list_cells()])
         if warning is None:

@@ -41,7 +41,7 @@ def list_unapplied(
         return []
     try:
         declared = read_settings(path).file
-    except (SettingsError, ConsentRefused):  # not a client.toml, or the study's table is no longer offered
+    except SettingsError, ConsentRefused:  # not a client.toml, or the study's table is no longer offered
         return []
     if declared is None or not format_declaration(declared):  # the section is missing, or declares nothing
         return []

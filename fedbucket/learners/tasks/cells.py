@@ -164,7 +164,7 @@ def _read_cell(cell: Any) -> float | None:
         return float(cell)
     except OverflowError:  # a huge integer, which is infinite as text too
         return math.inf if cell > 0 else -math.inf
-    except (RuntimeError, TypeError, ValueError):
+    except RuntimeError, TypeError, ValueError:
         return None
 
 

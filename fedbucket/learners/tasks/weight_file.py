@@ -168,7 +168,7 @@ def _read_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any]:
 def _explaining_damage() -> Iterator[None]:
     try:
         yield
-    except (InvalidTensorFile, MemoryError):
+    except InvalidTensorFile, MemoryError:
         raise
     except Exception as error:  # of any kind: a damaged zip fails in zlib, in zipfile or in NumPy's tokenizer
         raise InvalidTensorFile(f"a zip file that is not a NumPy archive: {error}") from error

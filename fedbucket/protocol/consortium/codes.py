@@ -55,7 +55,7 @@ def read_codes(store: Store, members: Members, dictionary: MemberDictionary) -> 
     key = str(keys.Codes(members.consortium, dictionary.client, dictionary.published_at))
     try:
         codes = MemberCodes.from_bytes(store.read(key, limit=MAX_DICTIONARY_SIZE), key)
-    except (InvalidDocument, NotFound, ObjectTooLarge, Refused):
+    except InvalidDocument, NotFound, ObjectTooLarge, Refused:
         return None
     is_genuine = is_signed(members.signing_keys[dictionary.client], codes.signed_text, codes.signature)
     return codes if is_genuine and codes.dictionary == dictionary.signature else None

@@ -71,7 +71,7 @@ class MemberDictionary(Message):
         """Return the dictionary at `key`; None if it is missing or damaged."""
         try:
             return cls.from_bytes(store.read(key, limit=MAX_DICTIONARY_SIZE), key)
-        except (InvalidDocument, NotFound, ObjectTooLarge, Refused):
+        except InvalidDocument, NotFound, ObjectTooLarge, Refused:
             return None
 
 

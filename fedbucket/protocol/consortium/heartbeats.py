@@ -118,7 +118,7 @@ def read_presence(store: Store, consortium: str, client: str | None, now: float)
         return Presence()
     try:
         heartbeat = Heartbeat.from_bytes(store.read(newest.key, limit=_MAX_HEARTBEAT_SIZE), newest.key)
-    except (InvalidDocument, NotFound, ObjectTooLarge, Refused):
+    except InvalidDocument, NotFound, ObjectTooLarge, Refused:
         return Presence(newest.age)
     return Presence(newest.age, heartbeat.version, heartbeat.trigger, heartbeat.poll_seconds)
 

@@ -62,7 +62,7 @@ class Offer(Message):
         """Return the offer at `key`; None if it is missing or damaged."""
         try:
             return cls.from_bytes(store.read(key, limit=_MAX_OFFER_SIZE), key)
-        except (InvalidDocument, NotFound, ObjectTooLarge, Refused):
+        except InvalidDocument, NotFound, ObjectTooLarge, Refused:
             return None
 
 

@@ -153,7 +153,7 @@ def _parse_table(section: Mapping[str, Any]) -> Table | None:
     """Return the table; None if it has a mistake, which the validation of the whole draft reports."""
     try:
         table = Table.model_validate_json(json.dumps(section, default=str))
-    except (ValidationError, ValueError, RecursionError):
+    except ValidationError, ValueError, RecursionError:
         return None
     lacks_section = table.is_regression and table.model not in table.sections
     if lacks_section or table.target not in table.columns:

@@ -62,7 +62,7 @@ def _check_response(response: Response) -> None:
     try:
         check_token_response(response.status_code, response.headers, response.content)
         require_fields(read_json_object(response.content), _list_expected_fields(response))
-    except (LoginFailed, RequestException):  # no token, or the response broke off
+    except LoginFailed, RequestException:  # no token, or the response broke off
         is_json = "json" in response.headers.get("content-type", "")  # a proxy's page is not
         raise LoginFailed(outage(UNEXPECTED_RESPONSE), is_from_service=is_json) from None
 

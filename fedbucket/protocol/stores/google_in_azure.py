@@ -36,7 +36,7 @@ class GoogleInAzureCredential(FederatedCredential):
         """Return the ID token to present to Entra ID; raises LoginFailed if Google issues none."""
         try:
             return self._fetch_id_token()
-        except (ValueError, KeyError, TypeError):  # the SDK could not parse the metadata server's response
+        except ValueError, KeyError, TypeError:  # the SDK could not parse the metadata server's response
             fault: Fault | None = outage(UNEXPECTED_RESPONSE)
         except (GoogleAuthError, OSError) as error:
             is_in_google = self._google_credentials is not None  # elsewhere, the metadata server never answers

@@ -112,7 +112,7 @@ class S3Store(CloudStore):
         try:
             with self._writer_in_parts(key, size=1) as out:
                 out.write(b"x")
-        except (AlreadyExists, AccessDenied):
+        except AlreadyExists, AccessDenied:
             return True
         return False
 

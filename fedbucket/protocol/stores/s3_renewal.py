@@ -46,7 +46,7 @@ def confirming_sso_expiry() -> Iterator[None]:
     """Check with a new login that single sign-on has expired. botocore also says so for a minute after an outage."""
     try:
         yield
-    except (TokenRetrievalError, UnauthorizedSSOTokenError):
+    except TokenRetrievalError, UnauthorizedSSOTokenError:
         pass
     else:
         return

@@ -63,7 +63,7 @@ def read_json_object(body: bytes) -> dict[str, Any]:
     """Return a response's JSON object; an empty one if the response is anything else."""
     try:
         content = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return content if isinstance(content, dict) else {}
 

@@ -176,7 +176,7 @@ def _read_unverified_device(store: Store, update: str) -> str | None:
         statement = json.loads(metadata.get("privacy", "{}"))
     except NotFound:  # the update was pruned after it was listed
         return None
-    except (InvalidTensorFile, Refused, ValueError):  # a rejected or unreadable update is reported with its round
+    except InvalidTensorFile, Refused, ValueError:  # a rejected or unreadable update is reported with its round
         return None
     if not isinstance(statement, dict):
         return None

@@ -223,7 +223,7 @@ def is_known_to_be_over(member: Member, study: str) -> bool:
     """Return whether a study has ended; False if the parent bucket cannot be reached."""
     try:
         return has_finished(member, study)
-    except (StoreError, OSError):
+    except StoreError, OSError:
         return False
 
 

@@ -332,7 +332,7 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
         # Under privacy, the review warns of a declared person column without reading any row.
         if guarantee is None and client.person:
             repeats = _add_declared_person(repeats, source, client.person)
-    except (FedbucketError, OSError):  # a custom task's data may not be a table
+    except FedbucketError, OSError:  # a custom task's data may not be a table
         return []
     remedy = "If that column identifies a person, ask for a study with that person column."
     notices = []

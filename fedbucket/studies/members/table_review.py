@@ -157,5 +157,5 @@ def _read_current_table(member: Member, settings: FederationSettings, with_query
     """Return the table that the study would use now, without its query's digest if that cannot be read."""
     try:
         return bindings.observe_table(member, settings, with_query=with_query)
-    except (FedbucketError, OSError):  # an approver may lack access to the data
+    except FedbucketError, OSError:  # an approver may lack access to the data
         return bindings.observe_table(member, settings, with_query=False)

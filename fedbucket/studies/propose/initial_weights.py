@@ -104,7 +104,7 @@ def find_file_origin(store: Store, settings: FederationSettings, file: Path) -> 
     try:
         metadata = layout.layout_of(file.read_bytes()).metadata
         origin = Origin(source="file", study=metadata.get("federation"))
-    except (InvalidTensorFile, OSError, ValueError):  # another format, or no study's name
+    except InvalidTensorFile, OSError, ValueError:  # another format, or no study's name
         return Origin(source="file")
     study = origin.study
     if study is None or study == settings.name or metadata.get("round", "0") == "0":

@@ -63,7 +63,7 @@ def read_manifest(folder: Path) -> Manifest | None:
         for block in manifest.blocks:
             if (folder / manifest.build / block.name).stat().st_size != block.size:
                 return None
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return None
     return manifest
 

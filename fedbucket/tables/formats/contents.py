@@ -47,7 +47,7 @@ def _digest_image(path: Path) -> bytes:
             return b""
         version = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
         return _digest_file(str(path), version)
-    except (OSError, ValueError):  # a path with a null character raises ValueError
+    except OSError, ValueError:  # a path with a null character raises ValueError
         return b""
 
 

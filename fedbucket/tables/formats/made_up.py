@@ -17,7 +17,7 @@ def is_made_up_file(path: Path) -> bool:
     try:
         with path.open("rb") as file:
             return MARKER.encode() in file.read(_HEAD_BYTES)
-    except (OSError, ValueError):  # `data` may be a folder, a URL, or any text for a task
+    except OSError, ValueError:  # `data` may be a folder, a URL, or any text for a task
         return False
 
 

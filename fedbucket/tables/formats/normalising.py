@@ -278,7 +278,7 @@ def parse_day(cell: str, form: str | None = None) -> float:
     """
     try:
         day = _parse_date(cell, form)
-    except (ValueError, OverflowError, re.error):  # `strptime` raises re.error if a format repeats a field
+    except ValueError, OverflowError, re.error:  # `strptime` raises re.error if a format repeats a field
         return math.nan
     return math.nan if day is None else float(day.toordinal())
 
@@ -288,7 +288,7 @@ def follows_format(form: str) -> bool:
     try:
         example = datetime(2021, 12, 3, tzinfo=UTC).strftime(form)
         expected = datetime.strptime(example, form).toordinal()
-    except (ValueError, re.error):  # such a format gives only an order, or leaves its cells unreadable
+    except ValueError, re.error:  # such a format gives only an order, or leaves its cells unreadable
         return _read_field_order(form.replace("%-", "%")) != "ydm"
     return form == "excel" or parse_day(example, form) == expected
 

@@ -89,7 +89,7 @@ def _make_convertible(column: Any) -> Any:
         is_mixed = sys.modules["pandas"].api.types.infer_dtype(column) in ("mixed", "mixed-integer")
         is_extension = isinstance(arrow_type, pa.ExtensionType)  # such as periods or intervals
         needs_text = is_extension or (is_mixed and not pa.types.is_nested(arrow_type))
-    except (pa.ArrowException, OverflowError):  # such as mixed types, or integers beyond 64 bits
+    except pa.ArrowException, OverflowError:  # such as mixed types, or integers beyond 64 bits
         needs_text = True
     if needs_text:
         return column.astype(object).map(typed_text, na_action="ignore")

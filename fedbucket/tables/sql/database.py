@@ -46,7 +46,7 @@ class Database:
         """
         try:
             url = make_url(text.strip())
-        except (ArgumentError, ValueError):
+        except ArgumentError, ValueError:
             raise FedbucketError(f"expected a database URL, {_EXAMPLES}; give the password separately") from None
         _, _, after_scheme = text.partition("://")
         _, _, after_user = after_scheme.partition(":")

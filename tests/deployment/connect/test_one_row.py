@@ -139,7 +139,7 @@ def test_one_row_changes_only_its_own_example(sites, folder, clean, row, positio
     for read in [pl.read_csv] if shifts_columns else [pl.read_csv, pd.read_csv]:
         try:
             frame = read(file)
-        except (pd.errors.ParserError, pl.exceptions.ComputeError, OverflowError):
+        except pd.errors.ParserError, pl.exceptions.ComputeError, OverflowError:
             continue
         assert np.linalg.norm(list_updates(sites, frame) - clean[read], axis=1).max() <= TOLERANCE
 

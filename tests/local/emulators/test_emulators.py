@@ -38,7 +38,7 @@ def is_answering(address: str) -> bool:
         urllib.request.urlopen(f"http://{address}", timeout=5).close()
     except urllib.error.HTTPError as answer:  # an error status is an answer too
         answer.close()
-    except (urllib.error.URLError, ConnectionError):
+    except urllib.error.URLError, ConnectionError:
         return False
     return True
 

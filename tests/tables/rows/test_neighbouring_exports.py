@@ -93,7 +93,7 @@ def write_neighbours(folder, file, values, odd_cell, place):
         with warnings.catch_warnings(action="ignore"):
             for path, frame in zip(paths, make_neighbours(values, odd_cell, place), strict=True):
                 WRITERS[file](frame, path)
-    except (ValueError, OverflowError, NotImplementedError, pa.ArrowException):
+    except ValueError, OverflowError, NotImplementedError, pa.ArrowException:
         return None
     return paths
 

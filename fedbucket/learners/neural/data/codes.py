@@ -110,7 +110,7 @@ class _Trials:
                 inputs, targets = to_device((batch.inputs, batch.targets), self._device)
                 output = call_model(self._module, inputs)
                 self._task.loss(output, targets)
-        except (Exception, SystemExit):  # noqa: BLE001 - whatever the task raises
+        except Exception, SystemExit:  # noqa: BLE001 - whatever the task raises
             return Trial(integers, has_passed=False, calls=tracer.calls, suspects=tracer.suspects)
         return Trial(integers, has_passed=True, output=output)
 

@@ -276,7 +276,7 @@ def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]
     """Return the names of forward()'s parameters, how many it takes by position, and whether it has **kwargs."""
     try:
         signature = inspect.signature(forward)
-    except (TypeError, ValueError):  # compiled code has no signature, so assume one positional parameter
+    except TypeError, ValueError:  # compiled code has no signature, so assume one positional parameter
         return set(), 1, False
     parameters = [parameter for parameter in signature.parameters.values() if parameter.name != "self"]
     kinds = [parameter.kind for parameter in parameters]

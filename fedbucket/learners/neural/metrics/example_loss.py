@@ -53,7 +53,7 @@ def _average_rows(loss: Callable[[Any, Any], Tensor], output: Any, targets: Any)
     with warnings.catch_warnings(action="ignore"):  # PyTorch warns of broadcasting, which one row makes harmless
         try:
             losses: Tensor = vmap(loss, randomness="different")(*batches_of_one)
-        except (RuntimeError, ValueError):  # the loss may branch on a value
+        except RuntimeError, ValueError:  # the loss may branch on a value
             losses = torch.stack([loss(*map_tensors(itemgetter(row), batches_of_one)) for row in range(rows)])
     is_ignored = _has_only_ignored_labels(targets, rows)
     return losses.reshape(rows)[~is_ignored.to(losses.device)].mean()

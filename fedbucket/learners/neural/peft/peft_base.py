@@ -41,7 +41,7 @@ def load_published_base(adapted: Adapted) -> Any | None:
         published = type(base).from_pretrained(
             adapted.base_name, dtype=base.dtype, revision=adapted.config.revision or "main", local_files_only=True
         )
-    except (OSError, RuntimeError, TypeError, ValueError):
+    except OSError, RuntimeError, TypeError, ValueError:
         return None
     has_same_settings = all(
         getattr(base.config, key, None) == getattr(published.config, key, None) for key in _DECISIVE_SETTINGS

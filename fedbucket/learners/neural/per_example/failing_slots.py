@@ -55,7 +55,7 @@ def _find_failing(run_pass: Callable[[Slots], object], slots: Slots, positions: 
 def _attempt(run_pass: Callable[[Slots], Result], slots: Slots) -> Result | None:
     try:
         return run_pass(slots)
-    except (UnsupportedModel, MemoryError):  # no example's values cause these
+    except UnsupportedModel, MemoryError:  # no example's values cause these
         raise
     except Exception:  # noqa: BLE001 - whatever the task, or torch, raises for a value
         return None

@@ -56,7 +56,7 @@ def map_sample(
         try:
             parts = _load_copies(task, dataset, indices)
             results = [read(part) for part in parts]
-        except (Exception, SystemExit):  # noqa: BLE001 - whatever the user's code raises
+        except Exception, SystemExit:  # noqa: BLE001 - whatever the user's code raises
             if len(indices) > 1:
                 waiting += [indices[::2], indices[1::2]]
             continue

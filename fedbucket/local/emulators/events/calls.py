@@ -45,7 +45,7 @@ class Caller:
                 return response.status, None
         except ConnectionRefusedError:
             return 0, "nobody"
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return 0, "lost"
 
     def break_off(self) -> None:

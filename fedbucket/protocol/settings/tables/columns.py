@@ -20,7 +20,7 @@ def _check_date_format(date_format: str) -> str:
         if date_format != "excel":  # this special format stands for Excel's day numbers
             example = datetime(2001, 12, 31, tzinfo=UTC).strftime(date_format)
             datetime.strptime(example, date_format)
-    except (ValueError, re.error):
+    except ValueError, re.error:
         raise ValueError('expected a date format such as "%d.%m.%Y", with each directive once') from None
     return date_format
 

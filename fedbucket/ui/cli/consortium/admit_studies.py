@@ -65,7 +65,7 @@ def withdraw_sites(store: Store, losses: Sequence[Loss]) -> None:
     for loss in losses:
         try:
             withdraw_site(store, loss)
-        except (AccessDenied, PermissionError):
+        except AccessDenied, PermissionError:
             if loss.ends_study:
                 request_stop(store, read_settings(store, loss.study))
                 click.echo(f"{loss.study}: stop requested, as it cannot continue without {loss.client}.")

@@ -13,7 +13,7 @@ def name_approver(given: str | None) -> str:
     """Return the given name, or else the login name."""
     try:
         return given or getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except KeyError, OSError:  # a container's user may have no name
         return "unknown"
 
 
