@@ -125,6 +125,8 @@ class AdditiveKind(SumKind):
         if self.settings.uses_dp:
             clipping = "" if self.table.classes else ", and large residuals were clipped"
             text += f" Each record's influence was bounded{clipping}."
+            if self.table.has_class_levels:
+                text += " The intercepts were then moved to match each class's observed total."
         return text + self._describe_link(names)
 
     def _describe_link(self, names: Names) -> str:

@@ -7,7 +7,7 @@ The rounds come in this order:
 3. marginals: count each column's histogram.
 4. fit (`study.rounds` rounds): fit one curve per column by Newton steps.
 5. screening (2 rounds) and pairs, both with interactions only: choose pairs of columns, and fit them.
-6. level (2 rounds, log link only): correct the mean prediction.
+6. level (2 rounds, for the log link and for private classifiers): correct the mean prediction.
 7. evaluation (2 rounds): score the model on held-out rows.
 """
 
@@ -18,9 +18,10 @@ from typing import Protocol
 import numpy as np
 
 from fedbucket.learners.additive.amounts.amount_evaluation import AmountEvaluationSums
-from fedbucket.learners.additive.amounts.amount_rounds import LEVEL, AmountRounds
+from fedbucket.learners.additive.amounts.amount_rounds import AmountRounds
 from fedbucket.learners.additive.amounts.magnitudes import MAGNITUDES, count_magnitudes
 from fedbucket.learners.additive.basis import blocks_of
+from fedbucket.learners.additive.class_levels import LEVEL, plan_class_levels, step_class_levels, sum_class_levels
 from fedbucket.learners.additive.defaults import check_feature_count, choose_waves, divide_budget
 from fedbucket.learners.additive.evaluation_sums import EvaluationSums
 from fedbucket.learners.additive.exact_newton import ExactNewton
@@ -130,6 +131,8 @@ class AdditiveLearner(SumLearner):
             rounds += self._pairs.plan
         if self._amounts:
             rounds += self._amounts.after_fit
+        elif self._budget.level:
+            rounds += plan_class_levels(len(self.study.table.classes), self._budget.level)
         rounds += [SumRound("evaluation", self._evaluation.size, share, held_out=True) for share in SHARES]
         return tuple(rounds)
 
@@ -149,9 +152,8 @@ class AdditiveLearner(SumLearner):
         rows = without_negative_amounts(table, rows)
         if kind == MAGNITUDES:
             return count_magnitudes(rows.values[table.target], rows.weights)
-        if self._amounts and kind == LEVEL:
-            predicted = AdditiveModel.from_state(table, state).at_site(self._client).outputs(rows.values)
-            return self._amounts.sum_level(state, predicted[:, 0], rows.values[table.target], rows.weights)
+        if kind == LEVEL:
+            return self._sum_level(state, rows)
         if self._sites:
             rows = self._sites.mark(rows, self._client)  # adds a column with this site's index
         match kind:
@@ -169,6 +171,13 @@ class AdditiveLearner(SumLearner):
                 return self._evaluation.sum_rows(round_ - self._first_evaluation_round, state, rows)
             case _:
                 return self._sum_derivatives(round_, state, rows)
+
+    def _sum_level(self, state: State, rows: Columns) -> Floats:
+        table = self.study.table
+        predicted = AdditiveModel.from_state(table, state).at_site(self._client).outputs(rows.values)
+        if self._amounts:
+            return self._amounts.sum_level(state, predicted[:, 0], rows.values[table.target], rows.weights)
+        return sum_class_levels(predicted, rows.values[table.target], rows.weights)
 
     def _sum_derivatives(self, round_: int, state: State, rows: Columns) -> Floats:
         """Return the sum of a round that fits the curves, or that screens or fits pairs."""
@@ -201,6 +210,8 @@ class AdditiveLearner(SumLearner):
             return self._amounts.take_magnitudes(total)
         if self._amounts and kind == LEVEL:
             return self._amounts.step_level(round_ - self._first_level_round, state, total)
+        if kind == LEVEL:
+            return step_class_levels(state, total)
         if self._pairs and kind == SCREENING:
             return self._pairs.screen(state, total)
         if self._pairs and kind == PAIRS:

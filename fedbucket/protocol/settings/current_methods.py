@@ -15,6 +15,7 @@ from fedbucket.protocol.settings.content import delete_setting, find_setting, is
 from fedbucket.protocol.settings.external import EXTERNAL
 from fedbucket.protocol.settings.self_tuning import TUNING_VERSION
 from fedbucket.protocol.settings.tables.models import (
+    CLASS_LEVEL_METHOD,
     MODELS,
     NEWEST_METHOD,
     NEWEST_RANGE_METHOD,
@@ -110,7 +111,8 @@ def _fill_table_methods(content: dict[str, Any], is_private: bool) -> None:
         return
     section = content["table"]
     entry = MODELS[section["model"]]
-    section.setdefault("method", NEWEST_METHOD)
+    is_classifier = section["model"] == "additive" and section.get("task") == "classification"
+    section.setdefault("method", CLASS_LEVEL_METHOD if is_private and is_classifier else NEWEST_METHOD)
     if not entry.is_report and not entry.uses_all_rows:
         section.setdefault("holdout", "secret")
     if section.get("task") == "regression":

@@ -23,6 +23,7 @@ from fedbucket.learners.additive.amounts.magnitudes import (
     denoise_magnitudes,
     describe_amounts,
 )
+from fedbucket.learners.additive.class_levels import LEVEL
 from fedbucket.learners.additive.model import CEILING, AdditiveModel
 from fedbucket.learners.additive.nodes import KNOTS, terms_of
 from fedbucket.learners.additive.state import AmountState
@@ -30,7 +31,6 @@ from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.encoding import Floats
 
-LEVEL = "level"
 _LEVEL_SHARES = (0.2, 0.8)  # how the two level rounds divide their budget
 # The factors for a row's residual and its prediction. Their squares add up to 1, the bound on a row's L2 norm.
 _SUM_SCALES = np.sqrt([0.9, 0.1])

@@ -19,16 +19,19 @@ if TYPE_CHECKING:
 
 # One round counts the amounts by order of magnitude, and two rounds set the overall scale of the predictions.
 _LOG_LINK_ROUNDS = 3
+_CLASS_LEVEL_ROUNDS = 2
 
 
 @dataclass(frozen=True)
 class AdditiveEntry(ModelEntry):
-    """The additive model, which has further rounds under the log link."""
+    """The additive model, which has further rounds under the log link, and for classes under privacy."""
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
         rounds = super().count_extra_rounds(table, is_private)
         if table.has_log_link:
             return rounds + _LOG_LINK_ROUNDS
+        if is_private and table.has_class_levels:
+            return rounds + _CLASS_LEVEL_ROUNDS
         return rounds
 
 

@@ -17,7 +17,8 @@ from fedbucket.protocol.settings.tables.regression_entries import GlmEntry, Regr
 from fedbucket.protocol.settings.tables.statistics import StatisticsEntry
 from fedbucket.protocol.settings.tables.validation import Validation, ValidationEntry
 
-NEWEST_METHOD = 2  # the highest value of `table.method`
+NEWEST_METHOD = 2  # the highest value of `table.method` that changes every model from sums
+CLASS_LEVEL_METHOD = 3  # the one that adds level rounds to a private additive classifier
 NEWEST_RANGE_METHOD = 2  # the highest value of `table.range_method`
 RANGE_SEARCH_MODELS = ("additive", "statistics", "glm", "survival")  # the models that read `table.range_method`
 NEWEST_SOLVER = 2  # the highest value of `table.solver`

@@ -16,6 +16,7 @@ from fedbucket.protocol.settings.tables.cohort import Baseline, Criteria
 from fedbucket.protocol.settings.tables.columns import Category, Column, Date, Numeric, without_labels
 from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
 from fedbucket.protocol.settings.tables.models import (
+    CLASS_LEVEL_METHOD,
     MODELS,
     NEWEST_METHOD,
     REGRESSIONS,
@@ -52,9 +53,10 @@ class Table(ModelSections):
     version: Literal[1, 2] = Field(1, exclude_if=lambda version: version == 1)
     """How rows are read and split. Version 2 normalises cells, follows the `[file]` section of each client,
     and divides identical rows between training and the held-out set."""
-    method: Literal[1, 2] = Field(1, exclude_if=lambda method: method == 1)
+    method: Literal[1, 2, 3] = Field(1, exclude_if=lambda method: method == 1)
     """What a model that is fitted from sums measures about its rows. Method 2 counts the rows that are left out, places
-    the bins of evaluations and statistics more robustly, and computes statistics on all rows."""
+    the bins of evaluations and statistics more robustly, and computes statistics on all rows. Method 3 also corrects a
+    private additive classifier's predicted number of rows in each class."""
     holdout: Literal["divided", "inputs", "secret"] = Field("divided", exclude_if=lambda rule: rule == "divided")
     """The rule by which version 2 holds out rows (`tables.rows.holdout`).
 
@@ -156,6 +158,11 @@ class Table(ModelSections):
     def has_log_link(self) -> bool:
         """Whether the model is additive with the log link: its terms add up to the log of the mean target."""
         return self.model == "additive" and self.link == "log"
+
+    @property
+    def has_class_levels(self) -> bool:
+        """Whether a private fit of this model ends with the rounds that correct each class's predicted total."""
+        return self.model == "additive" and bool(self.classes) and self.method >= CLASS_LEVEL_METHOD
 
     @property
     def has_solver_choice(self) -> bool:

@@ -1,0 +1,58 @@
+"""The *level rounds* of a private classifier, which move its intercepts until each class's risks add up to its rows.
+
+A private fit floors its curvature and weights its rows, so it can predict a rare class far too often or too rarely. A
+level round releases only two sums per class, which stay precise with a small part of the budget.
+"""
+
+import math
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.learners.additive.state import AdditiveState
+from fedbucket.learners.sums.learner import State, Total
+from fedbucket.protocol.sums import SumRound
+from fedbucket.tables.rows.encoding import Floats
+
+LEVEL = "level"
+_ROUND_SHARES = (0.3, 0.7)  # the first round takes the long step, and the second the precise one
+# With q = Σp², a row's residuals have a squared norm of at most 1 + q, and its variances p(1 − p) of at most
+# (1 − q) / 4. These weights therefore keep the row's norm at most 1.
+_RESIDUAL_WEIGHT = math.sqrt(0.5)
+_VARIANCE_WEIGHT = math.sqrt(2)
+_DAMPING_SDS = 2.0  # added to each variance, which shortens the step of a class that hardly stands out of the noise
+_SMALLEST_VARIANCE = 1e-9  # prevents a division by 0
+_FACTOR_LIMITS = (0.2, 5.0)  # how far one round may rescale a class's odds
+
+
+def plan_class_levels(classes: int, share: float) -> tuple[SumRound, ...]:
+    """Return the rounds, which together spend `share` of the budget."""
+    return tuple(SumRound(LEVEL, 2 * classes, share * part) for part in _ROUND_SHARES)
+
+
+def sum_class_levels(probabilities: Floats, targets: NDArray[np.int64], weights: Floats) -> Floats:
+    """Return each class's weighted sum of residuals, followed by its sum of variances.
+
+    Args:
+        probabilities: the predicted ones, shape (n, classes).
+    """
+    is_own_class = targets[:, None] == np.arange(probabilities.shape[1])
+    residuals = weights @ (is_own_class - probabilities)
+    variances = weights @ (probabilities * (1 - probabilities))
+    return np.concatenate([_RESIDUAL_WEIGHT * residuals, _VARIANCE_WEIGHT * variances])
+
+
+def step_class_levels(state: State, total: Total) -> State:
+    """Return the intercepts after a level round. They also apply to sites that did not answer."""
+    residual_sums, variance_sums = np.split(total.values, 2)
+    residuals = residual_sums / _RESIDUAL_WEIGHT
+    variances = np.maximum(variance_sums / _VARIANCE_WEIGHT, _SMALLEST_VARIANCE) + _DAMPING_SDS * total.noise_sd
+    # Small risks grow in proportion to their odds, so a factor fits them better than Newton's step does.
+    factors = np.clip(1 + residuals / variances, *_FACTOR_LIMITS)
+    # Classes take their risk from each other, so two that share most of the variance each go half of the way.
+    shifts = (1 - variances / variances.sum()) * np.log(factors)
+
+    intercept = AdditiveState(state).intercept
+    if len(intercept) == 1:  # the log-odds of the second of two classes
+        shifts = np.diff(shifts)
+    return {"model.intercept": intercept + shifts}
