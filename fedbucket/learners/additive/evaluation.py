@@ -6,8 +6,8 @@ from fedbucket.learners.additive.methods import read_figures
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.multiclass_newton import find_loss_increase
 from fedbucket.learners.additive.newton import CONVERGED
-from fedbucket.learners.additive.reliability import is_private, warn_of_distortion
-from fedbucket.learners.additive.state import AdditiveState
+from fedbucket.learners.additive.reliability import warn_of_distortion
+from fedbucket.learners.additive.state import AdditiveState, is_private
 from fedbucket.learners.evaluation.calibration_line import warn_of_slope
 from fedbucket.learners.evaluation.figures import TOO_FEW, CalibrationBin, Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT, describe_rescaling

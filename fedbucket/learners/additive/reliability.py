@@ -6,7 +6,7 @@ import numpy as np
 
 from fedbucket.learners.additive.methods import estimate_study_noise
 from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.additive.state import AdditiveState
+from fedbucket.learners.additive.state import AdditiveState, is_private
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
@@ -76,11 +76,6 @@ def warn_of_distortion(table: Table, state: State) -> list[Notice]:
             )
         )
     return notices
-
-
-def is_private(state: State) -> bool:
-    """Return whether a model was fitted with differential privacy."""
-    return "fit.velocity" in state  # only the private solvers have momentum
 
 
 def _learns_ranges(table: Table) -> bool:

@@ -6,8 +6,13 @@ curve as a weighted sum of *features*, which are basis functions of its column. 
 largest number of features that one column contributes to a pair.
 """
 
-from fedbucket.learners.sums.learner import FITTED_ROUNDS
+from fedbucket.learners.sums.learner import FITTED_ROUNDS, State
 from fedbucket.learners.sums.state_view import Scalar, StateView, TensorField
+
+
+def is_private(state: State) -> bool:
+    """Return whether a model was fitted with differential privacy."""
+    return "fit.velocity" in state  # only the private solvers have momentum
 
 
 class AdditiveState(StateView):

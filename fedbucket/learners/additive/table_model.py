@@ -8,7 +8,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from fedbucket.learners.additive.amounts.amount_evaluation import LOST_TOTAL
+from fedbucket.learners.additive.amounts.amount_evaluation import CANNOT_PREDICT
 from fedbucket.learners.additive.basis import list_closed_categories
 from fedbucket.learners.additive.effects import list_effects, list_pair_effects
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
@@ -152,8 +152,9 @@ class AdditiveTableModel(TableModel):
         return replace(self, predictor=self.predictor.at_site(client), notices=tuple(notices), warnings=())
 
     def require_sound_predictions(self) -> None:
-        if LOST_TOTAL in self.notices:
-            raise TaskError(str(LOST_TOTAL))
+        for notice in self.notices:
+            if notice.sentence == CANNOT_PREDICT:
+                raise TaskError(str(notice))
 
     def _list_study_notices(self) -> list[Notice]:
         return [notice for notice in self.notices if notice.code not in AVERAGE_SITE_CODES]

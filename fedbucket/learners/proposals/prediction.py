@@ -136,7 +136,7 @@ class PredictionRequest(ModelRequest):
         if not proposal.table.classes:
             link_notes = self._propose_link(content, sites, scope)
         proposal = replace(proposal, table=self._complete_table(content, proposal.table, scope))
-        link_notes += judge_outliers(proposal.table, sites, scope, is_accepted=self.link is not None)
+        link_notes += judge_outliers(proposal.table, sites, scope)
         other_coding = sites.describe_other_coding(proposal.table.target)
         if other_coding and task is None:  # the classes would mix up the sites' meanings
             raise RequestError(

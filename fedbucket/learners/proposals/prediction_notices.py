@@ -55,24 +55,21 @@ def note_log_link(target: str, reason: str) -> Notice:
     return Notice("proposed-target", f"{target!r} {reason}, so effects multiply (log link).", remedy=remedy)
 
 
-def judge_outliers(table: Table, sites: Sites, scope: Scope, *, is_accepted: bool) -> Iterator[Notice]:
+def judge_outliers(table: Table, sites: Sites, scope: Scope) -> Iterator[Notice]:
     """Warn if a few outliers hold much of the target's total; raises RequestError if they hold over a quarter.
 
     This reads the raw files. The study's own evaluation cannot detect a few rows, because the privacy noise hides them.
-
-    Args:
-        is_accepted: whether the user has chosen the link, and so accepts a total without the outliers.
     """
     if not scope.is_private or not table.has_log_link:
         return
     share = measure_outlier_share(count_numbers(sites, table.target))
     may_be_excluded = any(criterion.startswith(table.target) for criterion in scope.include or ())
-    if share > _MAX_OUTLIER_SHARE and not is_accepted and not may_be_excluded:
+    if share > _MAX_OUTLIER_SHARE and not may_be_excluded:
         problem = (
-            f"is missing: a few huge values hold {percent(share)} of the total of {table.target!r}, which a private "
-            "model's predictions would lack. Correct those values, exclude them, or choose log to accept that"
+            f"a few huge values hold {percent(share)} of the total of {table.target!r}, which a private "
+            "model's predictions would lack. Correct those values, or exclude their rows"
         )
-        raise RequestError("link", problem, related=["include", "is_private"])
+        raise RequestError("target", problem, related=["include", "is_private"])
     if share > _NOTABLE_OUTLIER_SHARE:
         yield Notice(
             "clipped-values",

@@ -41,3 +41,33 @@ def test_a_rare_amount_is_about_right_or_refused(tmp_path):
 def test_amounts_of_two_sizes_are_predicted(tmp_path):
     for model, total in fit_models(tmp_path, 0.4, lambda generator: generator.uniform(0.01, 0.1, ROWS)):
         assert model.predict(SIZES).sum() == pytest.approx(total, rel=0.25)
+
+
+@pytest.fixture(scope="module")
+def sound_fit(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("sound")
+    rows = SIZES.assign(cost=np.random.default_rng(1).lognormal(6.3, 0.9, ROWS).round(2))
+    settings = draft_study(folder, [rows[start::3] for start in range(3)], target="cost").settings
+    return settings.table, run_draft(settings, folder)
+
+
+def predict_with(sound_fit, changes):
+    table, state = sound_fit
+    return load_additive(TableModelFile(table, state | changes, privacy=""), "the model").predict(SIZES)
+
+
+@pytest.mark.parametrize("changes", [{"level.last_factor": np.array([2.0])}, {"level.completed": np.zeros(1)}])
+def test_a_private_model_whose_mean_has_not_settled_is_refused(sound_fit, changes):
+    with pytest.raises(TaskError, match="calibrate its mean"):
+        predict_with(sound_fit, changes)
+
+
+def test_held_out_errors_beyond_a_quarter_of_the_total_are_refused(sound_fit):
+    _, state = sound_fit
+
+    def scale_held_out_predictions(factor):
+        return {"evaluation.totals": state["evaluation.totals"] * [1, factor, 1, 1, 1, 1]}
+
+    assert predict_with(sound_fit, scale_held_out_predictions(1.5)).min() > 0  # a tenth of all rows' total
+    with pytest.raises(TaskError, match="held-out rows alone"):
+        predict_with(sound_fit, scale_held_out_predictions(3.5))

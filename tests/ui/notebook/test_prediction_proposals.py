@@ -221,7 +221,7 @@ def test_an_unsuitable_exposure_is_refused_by_its_own_name(y, options):
 
 @pytest.mark.parametrize(
     ("factor", "options", "is_warned"),
-    [(100, {}, True), (300, {"link": "log"}, True), (300, {"privacy": False}, False), (5, {}, False)],
+    [(100, {}, True), (300, {"privacy": False}, False), (5, {}, False)],
 )
 def test_a_dominant_outlier_is_warned_of_under_privacy(factor, options, is_warned):
     costs = COSTS.copy()
@@ -231,10 +231,11 @@ def test_a_dominant_outlier_is_warned_of_under_privacy(factor, options, is_warne
     assert has_warning == is_warned
 
 
-def test_outliers_with_a_third_of_the_total_stop_a_private_model():
+@pytest.mark.parametrize("options", [{}, {"link": "log"}])
+def test_outliers_with_a_third_of_the_total_stop_a_private_model(options):
     costs = np.append(COSTS, COSTS.sum() / 2)
-    with pytest.raises(RequestError, match=r"^link.* 33\.3.% of the total"):
-        propose(costs)
+    with pytest.raises(RequestError, match=r"^target.* 33\.3.% of the total"):
+        propose(costs, **options)
     table, _ = propose(costs, include=["y < 1000"])
     assert table.has_log_link
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedbucket.learners.additive.amounts.magnitudes import LARGEST_CAP, Amounts
 from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.additive.state import AmountState
+from fedbucket.learners.additive.state import AmountState, is_private
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES, Evaluation
@@ -38,12 +38,11 @@ _LARGEST_LOSS = 0.3  # above this share, most models miss their total by over a 
 _LOW_CAP = 4  # as a multiple of the mean positive amount
 _SETTLED_FACTORS = (0.6, 1.6)  # a last level round with a factor outside this range has not converged
 _REMEDY = "Before adding them up, correct the model with `fedbucket client personalize`."
-LOST_TOTAL = Notice(
-    "miscalibrated",
-    "The model cannot predict: its predictions would probably be far off.",
-    "Too few positive amounts stand out of the noise for the fit to measure their total.",
-    "Use more rows or a larger ε, or correct the model for one site with `fedbucket client personalize`.",
-)
+_LARGEST_TOTAL_ERROR = 0.25  # relative; a model whose total is known to be further off may not predict
+_NOISE_MARGIN_SDS = 2.0
+CANNOT_PREDICT = "The model cannot predict: its predictions would probably be far off."
+_MORE_ROWS = "Use more rows or a larger ε, or correct the model for one site with `fedbucket client personalize`."
+_FEWER_INPUTS = "Leave out or cap the extreme rows, choose fewer inputs, or use more rows."
 
 
 class AmountEvaluationSums:
@@ -125,12 +124,44 @@ def read_amount_figures(state: State) -> Evaluation:
 
 def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterator[Notice]:
     """Yield at most one warning that the predictions may not add up to the observed total."""
-    if _has_lost_total(state):
-        yield LOST_TOTAL
+    refusal = _explain_refusal(state)
+    if refusal is not None:
+        yield refusal
         return
     upper_bound = describe_upper_bound(evaluation)
     for notice in _explain_wrong_total(table, state, evaluation):
         yield replace(notice, detail=f"{notice.detail} {upper_bound}".strip())
+
+
+def _explain_refusal(state: State) -> Notice | None:
+    """Return why the model may not predict; None if its released sums show no such fault."""
+    if _has_lost_total(state):
+        detail = "Too few positive amounts stand out of the noise for the fit to measure their total."
+        return Notice("miscalibrated", CANNOT_PREDICT, detail, _MORE_ROWS)
+    if is_private(state) and not _is_level_settled(state):
+        detail = "The rounds that calibrate its mean are missing, or ended with a large correction."
+        return Notice("miscalibrated", CANNOT_PREDICT, detail, _MORE_ROWS)
+    if _misses_held_out_total(state):
+        detail = "Its errors on the held-out rows alone add up to over a quarter of the total of all rows."
+        return Notice("miscalibrated", CANNOT_PREDICT, detail, _FEWER_INPUTS)
+    return None
+
+
+def _is_level_settled(state: State) -> bool:
+    fit = AmountState(state)
+    min_factor, max_factor = _SETTLED_FACTORS
+    return bool(fit.level_rounds and min_factor < fit.last_level_factor < max_factor)
+
+
+def _misses_held_out_total(state: State) -> bool:
+    """Return whether the held-out rows put the total of all rows far off. The level rounds match the other rows'."""
+    fit = AmountState(state)
+    if not fit.evaluation_completed:
+        return False
+    _, predicted, observed, *_ = fit.evaluation_cap * fit.evaluation_totals / WEIGHTS
+    _, predicted_sd, observed_sd, *_ = fit.evaluation_cap * fit.evaluation_noise_sd / WEIGHTS
+    error = abs(predicted - observed) - _NOISE_MARGIN_SDS * math.hypot(predicted_sd, observed_sd)
+    return bool(error > _LARGEST_TOTAL_ERROR * (fit.rows * fit.mean_amount + observed))
 
 
 def _has_lost_total(state: State) -> bool:
@@ -156,13 +187,11 @@ def _explain_wrong_total(table: Table, state: State, evaluation: Evaluation) -> 
         high = math.inf
     else:
         low, high = total_ratio.ends  # of its confidence interval
-    min_factor, max_factor = _SETTLED_FACTORS
-    is_settled = min_factor < fit.last_level_factor < max_factor
 
     if high < 1 - _TOTAL_TOLERANCE or low > 1 + _TOTAL_TOLERANCE:
         side = "low" if high < 1 else "high"
         yield Notice("clipped-values", f"{subject} are too {side} on average on held-out rows.", remedy=_REMEDY)
-    elif not fit.level_rounds or not is_settled:
+    elif not _is_level_settled(state):
         detail = "The rounds that calibrate their mean are missing, or ended with a large correction."
         yield Notice("clipped-values", f"{subject} can be far off on average.", detail, _REMEDY)
     elif Amounts.from_state(state).estimate_lost_share(fit.residual_cap) > _NOTABLE_LOSS:
