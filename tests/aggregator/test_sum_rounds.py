@@ -73,7 +73,7 @@ def finished(tmp_path_factory):
 def test_study_learns_despite_unreliable_events(finished):
     assert auc_of(finished) > 0.83
     assert verdicts(finished.parent_bucket) == {"good"}
-    assert newest_model(finished.parent_bucket, "study") == 4 + 6
+    assert newest_model(finished.parent_bucket, "study") == 4 + 8
 
 
 @pytest.mark.parametrize("held_out", [False, True])

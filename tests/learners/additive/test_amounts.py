@@ -206,7 +206,7 @@ def test_a_result_states_the_upper_bound_once(is_earlier_summary):
     ("positive", "options", "warning"),
     [
         (0.01, {"noise_sd": 5.0}, "Too few positive amounts"),
-        (0.5, {"absent": {"level": ["a"]}}, "on average"),
+        (0.5, {"absent": {"level": ["a"]}}, "cannot predict"),
         (1.0, {"held_out": draw(1000, unit=200, positive=1)}, "too low on average on held-out rows"),
     ],
 )

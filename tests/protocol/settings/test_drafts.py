@@ -47,10 +47,13 @@ def publish(content):
 BINOMIAL = {"family": "binomial", "site_effects": "auto"}
 SURVIVAL = {"time": "dose", "event": "y", "grid": [1, 2], "inputs": []}
 METHODS = {
-    "additive": (draft(PRIVATE, table=table("additive")), SUMS | {"table.holdout": "secret", "table.range_method": 2}),
+    "additive": (
+        draft(PRIVATE, table=table("additive")),
+        SUMS | {"table.method": 3, "table.holdout": "secret", "table.range_method": 2},
+    ),
     "classes": (
         draft(PRIVATE, table=table("additive", 3, RANGED)),
-        SUMS | {"table.holdout": "secret", "table.solver": 2},
+        SUMS | {"table.method": 3, "table.holdout": "secret", "table.solver": 2},
     ),
     "exact classes": (draft(EXACT, table=table("additive", 3)), SUMS | {"table.holdout": "secret"}),
     "odds": (

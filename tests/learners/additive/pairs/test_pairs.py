@@ -66,13 +66,15 @@ def quality(model, classes=2):
     ],
 )
 def test_pair_rounds_follow_the_settings_within_the_budget(table, changes, pair_rounds):
-    """Without pairs, the study has 9 rounds. Pairs add 2 rounds to select them, and 3 to fit them (6 in a large study).
+    """Without pairs, the study has 9 rounds, and 2 more for classes under privacy.
 
+    Pairs add 2 rounds to select them, and 3 to fit them (6 in a large study).
     With `pairs="auto"`, they are fitted only if there are enough rows for the noise and the number of candidate pairs.
     """
     settings = table_settings(**{"table": table, "examples": 1000} | changes)
     plan = learner_of(settings).plan
-    assert len(plan) == settings.total_rounds == 9 + pair_rounds
+    level_rounds = 2 if settings.uses_dp and settings.table.classes else 0
+    assert len(plan) == settings.total_rounds == 9 + level_rounds + pair_rounds
     # The rounds on training rows divide the whole privacy budget among themselves.
     assert sum(planned.share for planned in plan if not planned.held_out) == pytest.approx(1, abs=1e-12)
 
