@@ -91,7 +91,7 @@ def _make_boosting(table: Table, is_category: np.ndarray) -> Any:
 def _make_linear(table: Table, is_category: np.ndarray, penalty: float, rows: int) -> Any:
     numeric_steps = [SimpleImputer(add_indicator=True)]
     if table.classes:
-        model = LogisticRegression(C=1 / penalty, max_iter=300)
+        model = LogisticRegression(alpha=penalty, max_iter=300)
     elif table.has_log_link:
         # This model averages its loss over the rows, whereas `penalty` is relative to the summed loss.
         model = TweedieRegressor(power=_TWEEDIE_POWER, link="log", alpha=penalty / rows, max_iter=300)

@@ -16,7 +16,8 @@ from fedbucket.convert_estimator import main
 from tests.compatibility.make_fixtures import COMMITS, RELEASE_COMMIT, open_fixture
 from tests.compatibility.pickled_estimators import predict
 
-pytestmark = pytest.mark.lengthy
+# The fixtures hold pipelines of the scikit-learn of their time, which warns of another version.
+pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore:Trying to unpickle estimator")]
 
 FIRST_COMMIT = "26c7432b"  # 0.4.0
 

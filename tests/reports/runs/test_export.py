@@ -123,6 +123,7 @@ def test_mlflow_defaults_to_a_local_database(run: Path, monkeypatch: pytest.Monk
 
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore:The filesystem .* backend:FutureWarning")  # issued by MLflow 3.7
+@pytest.mark.filterwarnings("ignore:codecs.open:DeprecationWarning")  # MLflow's file store calls it
 @pytest.mark.parametrize(("reason", "status"), [("rounds", "FINISHED"), ("abandoned", "FAILED"), ("stopped", "KILLED")])
 def test_repeated_mlflow_export_adds_only_new_rounds(run, monkeypatch, reason, status):
     pytest.importorskip("mlflow", reason="mlflow is not installed")

@@ -13,6 +13,8 @@ from tests.support.data.site_tables import draft_study, join_notices
 
 ORDINARY = dict.fromkeys(range(100, 201), 3)
 
+DAY = np.timedelta64(1, "D")
+
 
 @pytest.mark.parametrize(
     ("rows_by_value", "placeholders"),
@@ -48,7 +50,11 @@ def test_the_rule_holds_across_blocks(rows_by_value, placeholders):
 @pytest.mark.parametrize(("name", "code"), [("days", "365243"), ("seen", "1900-01-01")])
 def test_five_rows_of_a_sampled_column_are_found(tmp_path, name, code):
     days = np.random.default_rng(0).integers(1, 9000, 4000)
-    columns = {"days": (days / 4).astype(str), "seen": (np.datetime64("2000-01-01") + days).astype(str), "y": days % 2}
+    columns = {
+        "days": (days / 4).astype(str),
+        "seen": (np.datetime64("2000-01-01") + days * DAY).astype(str),
+        "y": days % 2,
+    }
     columns[name][1:6] = code
     study = draft_study(tmp_path, [columns])
     remedy = f'`missing = ["{code}"]` in [file.columns.{name}]'
@@ -68,7 +74,7 @@ def test_five_rows_of_a_sampled_column_are_found(tmp_path, name, code):
 def test_usual_codes_are_found_in_typical_columns_and_real_extremes_are_not(tmp_path, rows):
     generator = np.random.default_rng(0)
     coded = {
-        "born": ((np.datetime64("1940-01-01") + generator.integers(0, 22_000, rows)).astype(str), "1900-01-01"),
+        "born": ((np.datetime64("1940-01-01") + generator.integers(0, 22_000, rows) * DAY).astype(str), "1900-01-01"),
         "age": (generator.uniform(18, 65, rows).round(2), "99"),
         "glucose": (generator.uniform(60, 450, rows).round(1), "999"),
         "height": (generator.uniform(140, 205, rows).round(2), "-1"),

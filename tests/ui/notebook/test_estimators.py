@@ -38,7 +38,7 @@ def test_labels_keep_their_type_and_their_probabilities(frame, labels):
     model = FederatedClassifier(privacy=False, model="glm").fit(frame[INPUTS], y, sites=frame.hospital)
     # The federated model has an effect for each site, so the reference needs an indicator for each.
     with_sites = frame[INPUTS].join(frame.hospital.str.get_dummies())
-    reference = LogisticRegression(C=np.inf, tol=1e-10, max_iter=10_000).fit(with_sites, y)
+    reference = LogisticRegression(alpha=0, tol=1e-10, max_iter=10_000).fit(with_sites, y)
     assert model.predict(frame[INPUTS]).dtype == y.dtype
     probabilities = model.predict_proba(frame[INPUTS], sites=frame.hospital)
     assert probabilities == pytest.approx(reference.predict_proba(with_sites), abs=1e-3)

@@ -143,7 +143,7 @@ run "torch_can_be_built_without_cuda" {
     torch_index = "https://index.example/cpu"
   }
   assert {
-    condition     = module.functions.build_environment == tomap({ PIP_EXTRA_INDEX_URL = "https://index.example/cpu" })
+    condition     = module.functions.build_environment == tomap({ GOOGLE_PYTHON_PACKAGE_MANAGER = "pip", PIP_EXTRA_INDEX_URL = "https://index.example/cpu" })
     error_message = "Expected pip to look there, too."
   }
 }

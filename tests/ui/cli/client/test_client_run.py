@@ -56,7 +56,8 @@ SLEEPING = """
 
     def loss(output, target):
         print("the task sleeps", file=sys.stderr, flush=True)
-        time.sleep(600)
+        for _ in range(6000):  # Python can miss a signal that comes just before a sleep, until that sleep ends
+            time.sleep(0.1)
 """
 PRIVATE = federation_settings(
     ["alder"],
