@@ -283,11 +283,11 @@ def test_study_continues_after_any_void_round(tmp_path, void):
 def test_missing_sites_and_excluded_rows_are_reported(tmp_path, masked):
     table = schema(PATIENTS, include={"age": {"at_least": 83.0}})
     settings = table_settings("abcde", quorum=4, masked=masked, examples=90, table=table)
-    # Rounds 4 to 6 fit the model. Client e misses the last two of them, and both evaluation rounds.
+    # Rounds 4 to 6 fit the model. Client e misses the last two of them, and both level and both evaluation rounds.
     federation = TableFederation(tmp_path, settings)
     run_with_absences(federation, lambda round_: "e" if round_ > 4 else "")
     results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)
-    assert results["row_flow"]["missing_sites"] == {"e": {"fitting": 2, "other": 2}}
+    assert results["row_flow"]["missing_sites"] == {"e": {"fitting": 2, "other": 4}}
     assert any("e is missing from 2 of 3 fitting rounds" in line for line in read_findings(settings, results).warnings)
     assert verdicts(federation.parent_bucket) == {"good"}
     assert results["row_flow"]["counts"] is None  # they come from the last fitting round, which e has missed

@@ -263,8 +263,10 @@ def test_a_new_function_keeps_an_old_approvers_reading(consortium, versions):
     consortium.assert_complete("risk")
 
 
-def test_the_release_does_not_continue_what_this_version_began(versions):
+def test_the_release_does_not_continue_what_this_version_began(versions, monkeypatch):
     released, _ = versions
+    # With the release's method, only the reading of cells can stop it.
+    monkeypatch.setattr("fedbucket.protocol.settings.current_methods.CLASS_LEVEL_METHOD", 2)
     write("consortium", finished=False)
     advance_to_open_round()
     for path in Path("a/private/a/approvals").rglob("reading.json"):  # leave the private state's mark alone to stop it

@@ -110,7 +110,7 @@ def test_start_names_outdated_parties_and_publishes_nothing(tmp_path):
         parties.poll("lyon")  # and then the coordinator
     before = list(parties.store.list(""))
     refusal = parties.parent("start federation.toml --purpose why --yes", status=1)
-    assert "needs fedbucket 0.12.0" in refusal
+    assert "needs fedbucket 0.13.0" in refusal
     assert "lyon (0.11.0) and the coordinator (0.11.0) must upgrade" in refusal
     assert [info.key for info in parties.store.list("")] == [info.key for info in before]
 
@@ -123,7 +123,7 @@ def test_a_study_can_leave_out_the_outdated_member(tmp_path):
     with patch(REPORTED_VERSION, "0.11.0"):
         parties.run("lyon", "client run client.toml --once")
     assert "--without" in parties.parent("start federation.toml --purpose why", status=1)
-    parties.parent("start federation.toml --purpose why --without lyon")
+    parties.parent("start federation.toml --purpose why --without lyon --set table.method=2")
     assert read_requirement(parties.store, "cardio.readmission").version == "0.12.0"
 
 

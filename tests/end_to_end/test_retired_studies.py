@@ -15,7 +15,7 @@ from tests.support.studies.member_folders import TABLE, MemberFolders, read_json
 
 # This version still has the code for these settings, so it can play the release that began such a study.
 OLD_TABLE = TABLE | {"method": 2, "skip_empty_lines": True, "holdout": "divided"}
-POLLS_TO_FINISH = 7
+POLLS_TO_FINISH = 9
 
 
 @pytest.fixture

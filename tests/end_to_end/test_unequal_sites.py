@@ -92,7 +92,7 @@ def test_validation_mentions_site_effects(folder, output):
 def test_run_without_site_effects_names_miscalibrated_sites(folder):
     output = fit(folder, "plain", "--target", "died", "--no-pairs", "--no-site-effects")
     # There are 15 fitting rounds and six for preparation and evaluation, but none for pairs.
-    assert read_federation(folder / "plain/federation.toml").total_rounds == 21
+    assert read_federation(folder / "plain/federation.toml").total_rounds == 23
     assert "miscalibrated at hill (risk of 'yes' too high) and port (risk of 'yes' too low)" in output
     assert "table.site_effects = true" in output
     assert "effect of the site" not in output

@@ -70,5 +70,5 @@ def test_one_execution_of_a_job_answers_every_round(network, monkeypatch):
 
 
 def test_start_estimates_the_duration(network):
-    printed = network.start("model", "--set rounds=8")
+    printed = network.start("model", "--set rounds=6")
     assert "about three minutes plus computing time" in printed

@@ -83,7 +83,7 @@ def test_the_time_limit_counts_from_the_start_of_the_call():
 
 def test_the_forecast_follows_the_trigger(network):
     network.step()
-    assert "next scheduled run at hill" in network.start("risk", "--set rounds=40")
+    assert "next scheduled run at hill" in network.start("risk", "--set rounds=38")
     settings = read_settings(network.bucket, "one.risk")
 
     def forecast(**heartbeat):

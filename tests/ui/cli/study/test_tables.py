@@ -132,13 +132,13 @@ def test_statistics_run_and_start_work_on_the_additive_model(run_cli: RunCli, ca
     assert table.columns["months"].range is None
     run_cli("statistics", path)
     summary = json.loads(run_cli("run", path, "--rounds", 3, "--set", "train.learning_rate=2", "--json"))
-    assert summary["rounds"] == 9  # three to fit, and six for other steps, such as ranges and evaluation
+    assert summary["rounds"] == 11  # three to fit, and eight for other steps, such as ranges and evaluation
     assert summary["settings"]["rounds"] == 3
     assert "does not use train.learning_rate" in caplog.text
     assert set(summary["by_client"]["north"]["metrics"]) >= {"constant", "alone", "federated", "pooled", "personalized"}
     parent = Path("bucket").resolve().as_uri()
-    # `--rounds` did not change the file, which still has the default of 15 fitting rounds, plus the same six.
-    assert "21 rounds" in run_cli("start", path, "--parent", parent, "--task", "table", "--verbose")
+    # `--rounds` did not change the file, which still has the default of 15 fitting rounds, plus the same eight.
+    assert "23 rounds" in run_cli("start", path, "--parent", parent, "--task", "table", "--verbose")
 
 
 def test_a_custom_task_is_refused_with_the_additive_model(run_cli: RunCli) -> None:
