@@ -13,8 +13,16 @@ SHOWN := docs examples infra
 AZURITE := .cache/azurite/node_modules/azurite
 AZURITE_VERSION := 3.38.0
 AZURE_CLI := .cache/azure-cli
+LOWEST := .cache/lowest
+NEWEST := .cache/newest
 UNPINNED := .cache/unpinned
 WINDOWS := .cache/windows
+# The tests that use the libraries most directly.
+LOWEST_TESTS := tests/tables/sql/test_command.py tests/ui/notebook/test_new.py tests/tables/detect/test_dialects.py \
+	tests/tables/schema/test_meanings.py tests/reports/runs/test_export.py tests/learners/prediction/test_onnx_declared.py \
+	tests/protocol/stores/test_credentials.py tests/protocol/stores/test_s3.py tests/ui/console/test_guards.py \
+	tests/learners/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py \
+	tests/tables/formats/test_empty_lines.py
 # Not the extra `dev`, whose many tools would hold some libraries back.
 UNPINNED_PACKAGES := --editable '.[dask,emulators,local,pandas,sql,stats-files]' \
 	pytest pytest-xdist hypothesis psutil openpyxl polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
@@ -36,7 +44,7 @@ SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --outpu
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long test-gpu installation unpinned windows test-all fuzz soak conformance typed azurite requirements sbom lint lint-platforms site links breast-cancer loans cnn images lora-text pretrained clean help help-all
+.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long test-gpu installation lowest newest unpinned windows test-all fuzz soak conformance typed azurite requirements sbom lint lint-platforms site links breast-cancer loans cnn images lora-text pretrained clean help help-all
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -89,10 +97,23 @@ installation: $(VENV)/dev  ## install the wheel alone, with `tables`, and with t
 
 # The slow tests leave over 15 GB of temporary files, which must not be kept in memory.
 test-all: export TMPDIR := $(or $(TMPDIR),/tmp)
-test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow, and then `make lint-platforms unpinned windows`
+test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow, and then `make lint-platforms lowest newest unpinned windows`
 	$(PYTEST) -n $(WORKERS) -m "not alone"
 	$(PYTEST) -m alone
-	$(MAKE) --keep-going lint-platforms unpinned windows
+	$(MAKE) --keep-going lint-platforms lowest newest unpinned windows
+
+# Old libraries use what their own dependencies have deprecated. Any warning that a user would see is still an error.
+lowest: $(VENV)/dev azurite  ## test with the lowest Python and dependencies that pyproject.toml allows; needs micromamba
+	test -d $(LOWEST)-python || \
+		micromamba create --quiet --yes --prefix "$(CURDIR)/$(LOWEST)-python" --channel conda-forge python=$(PYTHON_VERSION).0
+	$(BIN)/uv venv --quiet --clear --python $(LOWEST)-python/bin/python $(LOWEST)
+	$(BIN)/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct -r pyproject.toml --all-extras --editable .
+	$(WITH_TOOLS) $(LOWEST)/bin/python -m pytest -q -m "not slow" $(LOWEST_TESTS) -W ignore::DeprecationWarning
+
+newest:  ## the quick tests on the newest patch release of the supported Python; needs micromamba
+	test -d $(NEWEST)/python || \
+		micromamba create --quiet --yes --prefix "$(CURDIR)/$(NEWEST)/python" --channel conda-forge python=$(PYTHON_VERSION)
+	$(MAKE) PYTHON=$(NEWEST)/python/bin/python VENV=$(NEWEST)/venv test
 
 # Only PyTorch stays pinned: it is incidental to these tests, and each new build is gigabytes of CUDA.
 unpinned: $(VENV)/dev azurite  ## test stores, logins, tables and functions with the newest libraries, as users get them
