@@ -174,6 +174,8 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
             withheld_reason = SITE_LEVEL
         has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
         has_other_unit = any(factor.is_value and factor.column in other_units for factor in term)
+        if other_units and (is_intercept or design.is_site_effect(term)):  # they absorb the slope's error
+            has_other_unit = True
         if has_other_unit and withheld_reason != SITE_LEVEL and code != Withheld.INSEPARABLE:
             withheld_reason = OTHER_UNIT
             has_ratio = False

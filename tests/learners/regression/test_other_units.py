@@ -6,11 +6,16 @@ import pytest
 
 import fedbucket
 from fedbucket.learners.regression.estimates import OTHER_UNIT
+from fedbucket.learners.regression.output.presentation import _list_data
+from fedbucket.learners.regression.output.term_table import tabulate_coefficients
 from fedbucket.learners.regression.planning.proposal import RegressionRequest
+from fedbucket.learners.regression.table_model import load_regression
+from fedbucket.learners.results.rounding import NOT_GIVEN
 from fedbucket.local.run import run_federation
-from fedbucket.protocol.errors import RequestError, RunStopped
+from fedbucket.protocol.errors import RequestError, RunStopped, TaskError
+from fedbucket.protocol.model_file import TableModelFile
 from tests.support.data.site_tables import draft_study, join_notices, write_columns
-from tests.support.learners.drafted_fits import fit_draft
+from tests.support.learners.drafted_fits import fit_draft, run_draft
 
 pytestmark = pytest.mark.lengthy
 
@@ -98,6 +103,21 @@ def test_a_result_withholds_only_the_input_with_another_unit(tmp_path, sites, op
     assert terms["creatinine"].withheld == OTHER_UNIT
     assert (terms["creatinine"].low, terms["creatinine"].ratio) == (None, None)
     assert terms["age"].withheld != OTHER_UNIT
+
+
+@pytest.mark.parametrize("options", [EXACT, {}], ids=str)
+def test_another_unit_withholds_the_intercepts_and_the_predictions(tmp_path, options):
+    tables = simulate()
+    settings = draft(tmp_path, tables, options).settings
+    write_columns(tmp_path / "site1.csv", convert(tables[1], 88.4))
+    model = load_regression(TableModelFile(settings.table, run_draft(settings, tmp_path), privacy=""), "the model")
+    rows = tabulate_coefficients(model.estimates, ()).rows
+    assert len(rows) == 6
+    assert [row.label for row in rows if row.cells[0] != NOT_GIVEN] == ["age", "days"]
+    exported = next(_list_data(model.estimates, settings.roster))
+    assert [term for term, estimate, *_ in exported.rows if estimate is not None] == ["age", "days"]
+    with pytest.raises(TaskError, match="cannot predict from 'creatinine': a site seems to use another unit"):
+        model.predict(tables[0])
 
 
 @pytest.mark.parametrize("options", [EXACT, {}], ids=str)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from fedbucket.learners.prediction.coefficients import Coefficient, Estimates
 from fedbucket.learners.regression.design import SITE, Design, Factor, Term
+from fedbucket.learners.regression.estimates import OTHER_UNIT
 from fedbucket.learners.results.exhibits import CI, Axis, Mark, Row, Table
 from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.results.names import Names
@@ -302,7 +303,8 @@ def _format_coefficient(row: Coefficient) -> tuple[str, ...]:
         return format_significant(value, 4)
 
     if row.low is None:
-        return format_cell(row.estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN
+        estimate = None if row.withheld == OTHER_UNIT else row.estimate
+        return format_cell(estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN
     p_value = NOT_GIVEN if row.p_value is None else format_p(row.p_value)
     ratio = NOT_GIVEN
     if row.ratio is not None:
