@@ -28,6 +28,7 @@ from fedbucket.tables.schema.sites import Sites
 _MANY_ROWS = 10
 _MANY_ROWS_OF_NAMED = 20
 _EVEN_FACTOR = 1.5  # values repeat evenly if none has more than this multiple of the mean number of rows
+_MIN_SERIAL_DIGITS = 6  # amounts of this size rarely all have the same number of digits
 _FREQUENT_CODE_ROWS = 100  # a few codes tend to have most rows, although the mean is low
 
 
@@ -96,15 +97,15 @@ def warn_of_person_guess(proposal: SchemaProposal, sites: Sites, request: ModelR
 
 
 def _list_evident_identifiers(sites: Sites, names: Sequence[str]) -> list[Persons]:
-    """Return the columns with repeated identifiers, for which a name or the rows' order supports the values.
+    """Return the columns with repeated identifiers, for which a name, a width or the rows' order supports the values.
 
     By their values alone, too many amounts and dates pass for identifiers.
     """
     candidates = [name for name in names if _has_many_whole_values(sites, name)]
-    named = [name for name in candidates if ends_in_id(name)]
+    supported = [name for name in candidates if ends_in_id(name) or _has_serial_width(sites, name)]
     found = set(find_sorted_identifiers(_find_largest(sites), candidates))
     for source in sites.sources:
-        unconfirmed = [name for name in named if name not in found]
+        unconfirmed = [name for name in supported if name not in found]
         if unconfirmed:
             found.update(repeat.column for repeat in find_repeats(source, None, only=unconfirmed))
     return _count_repeated(sites, [name for name in candidates if name in found])
@@ -140,6 +141,12 @@ def _has_many_whole_values(sites: Sites, name: str) -> bool:
     by_file = sites.values(name)
     most_texts = max(by_file, key=len)
     return sum(map(len, by_file)) >= MIN_IDENTIFIERS and not are_measurements(most_texts)
+
+
+def _has_serial_width(sites: Sites, name: str) -> bool:
+    """Return whether a column's whole numbers are long, and all equally so."""
+    widths = {len(text) for texts in sites.values(name) for text in texts if text.isdecimal()}
+    return len(widths) == 1 and min(widths) >= _MIN_SERIAL_DIGITS
 
 
 def _find_largest(sites: Sites) -> Source:

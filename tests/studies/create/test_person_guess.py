@@ -168,6 +168,21 @@ def test_random_sites_keep_a_persons_rows_together(tmp_path, name, is_shuffled):
 
 
 @pytest.mark.lengthy
+@pytest.mark.parametrize("name", ["pupil", "ref"])
+def test_long_numbers_of_one_width_are_persons_in_any_order(name):
+    frame = simulate_panel(name).sample(frac=1, random_state=0)
+    frame[name] = 200_000_011 + 1_000_003 * frame[name]
+    assert fedbucket.new(frame, sites=3, target="died").settings.table.person == name
+
+
+@pytest.mark.lengthy
+def test_amounts_of_one_width_are_no_persons():
+    frame = simulate_panel("price").sample(frac=1, random_state=0)
+    frame["price"] = np.random.default_rng(0).integers(200, 900, len(frame)) * 1000
+    assert fedbucket.new(frame, sites=3, target="died").settings.table.person is None
+
+
+@pytest.mark.lengthy
 @pytest.mark.parametrize("form", ["L-{:05}", "{}"])
 def test_a_footnote_does_not_hide_the_person(tmp_path, form):
     frame = simulate_panel("loanid")
