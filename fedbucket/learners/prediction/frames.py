@@ -96,7 +96,7 @@ def read_site_column(table: Table, frame: Any, identify: Callable[[str], str | N
     columns = {name: frame[labels[names.index(name)]] for name in list_other_columns(table, names)}
     columns = {name: values for name, values in columns.items() if not _is_scalar(values)}
     samples = {name: list(map(_format_cell, islice(values, SAMPLED_ROWS))) for name, values in columns.items()}
-    name = choose_site_column(samples, identify)
+    name = choose_site_column(samples, identify, table.site_column)
     if name is None:
         return None
     return name, list(map(_format_cell, _list_values(columns[name])))

@@ -1,6 +1,6 @@
 """Find the column that names each row's site, among the columns of a table that a model does not read.
 
-A study does not record such a column, because each site's own file needs none. It is recognised by its values.
+A study records such a column only if it was divided from one table. Any other is recognised by its values.
 """
 
 import re
@@ -33,13 +33,19 @@ def list_other_columns(table: Table, names: Sequence[str]) -> list[str]:
     return [name for name, times in Counter(names).items() if times == 1 and name_key(name) not in used]
 
 
-def choose_site_column(samples: Mapping[str, Sequence[str]], identify: Callable[[str], str | None]) -> str | None:
+def choose_site_column(
+    samples: Mapping[str, Sequence[str]], identify: Callable[[str], str | None], recorded: str | None = None
+) -> str | None:
     """Return the one column whose values name the model's sites; None if there is none, or if the choice is open.
 
     Args:
         samples: some cells of each column.
         identify: returns the client that a cell names, or None.
+        recorded: the study's `table.site_column`, which is chosen whatever its values.
     """
+    for name in samples:
+        if recorded is not None and name_key(name) == name_key(recorded):
+            return name
     candidates = [name for name, cells in samples.items() if _names_sites(name, cells, identify)]
     if len(candidates) > 1:
         candidates = [name for name in candidates if _SITE_HEADING.search(name)]
@@ -53,7 +59,7 @@ def find_file_column(source: str | Path, table: Table, sites: Collection[str]) -
     if not sites:
         return None
     names = list_other_columns(table, read_names(source))
-    return choose_site_column(_sample_columns(source, names), partial(find_client, sites=sites))
+    return choose_site_column(_sample_columns(source, names), partial(find_client, sites=sites), table.site_column)
 
 
 def _sample_columns(source: str | Path, names: Sequence[str]) -> dict[str, list[str]]:

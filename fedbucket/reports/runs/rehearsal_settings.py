@@ -1,4 +1,4 @@
-"""Complete a federation.toml for a local run: with the codes in local.toml, or for a rehearsal on made-up rows.
+"""Complete a federation.toml for a local run: with the facts in local.toml, or for a rehearsal on made-up rows.
 
 A rehearsal's settings get `table.made_up`, so its bucket, its models and its results all carry that mark. A network
 also gets the ranges that it lacks, from the made-up rows. Neither is ever written into the federation.toml.
@@ -30,9 +30,9 @@ def read_local_settings(
     if made_up_files:
         return read_changed_federation(file, changes, partial(_mark_content, made_up_files), started)
     local_file = file.with_name("local.toml")
-    model_codes = read_toml(local_file).get("model_codes") if local_file.exists() else None
-    if isinstance(model_codes, dict):  # `LocalSettings` reports another type
-        return read_changed_federation(file, changes, partial(_add_codes, model_codes), started)
+    local = read_toml(local_file) if local_file.exists() else {}
+    if local.keys() & {"model_codes", "site_column"}:
+        return read_changed_federation(file, changes, partial(_add_local_facts, local), started)
     return read_changed_federation(file, changes, started=started)
 
 
@@ -52,6 +52,14 @@ def with_ranges(table: Table, ranges: Mapping[str, tuple[float, float] | None]) 
             setting = tuple(date.fromordinal(round(day)) for day in ends)
         columns[name] = columns[name].model_copy(update={"range": setting})
     return table.model_copy(update={"columns": columns})
+
+
+def _add_local_facts(local: Mapping[str, Any], content: dict[str, Any]) -> None:
+    """Add what a local run's model needs to predict, in place. `LocalSettings` reports a value of another type."""
+    if isinstance(local.get("model_codes"), dict):
+        _add_codes(local["model_codes"], content)
+    if isinstance(local.get("site_column"), str) and isinstance(content.get("table"), dict):
+        content["table"].setdefault("site_column", local["site_column"])
 
 
 def _add_codes(model_codes: Mapping[str, Any], content: dict[str, Any]) -> None:

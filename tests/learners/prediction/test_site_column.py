@@ -53,6 +53,16 @@ def score_file(model, rows, folder, **options):
     return pd.read_csv(io.StringIO(out.getvalue())).probability_1.to_numpy(), " ".join(check.list_notes())
 
 
+@pytest.mark.lengthy
+@pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
+@pytest.mark.parametrize("names", ["ABC", "123"])
+def test_the_column_that_divided_the_table_is_the_site_column(tmp_path, names):
+    rows = ROWS.assign(unit=[names[int(site[-1])] for site in ROWS.unit])
+    model = fedbucket.new(rows, site="unit", target="died", model="glm", privacy=False).run(quiet=True).model()
+    assert score_file(model, rows, tmp_path)[0] == pytest.approx(POOLED, abs=1e-6)
+    assert model.predict_proba(rows)[:, 1] == pytest.approx(POOLED, abs=1e-6)
+
+
 @pytest.mark.filterwarnings("error")
 def test_every_interface_uses_the_site_column(model, tmp_path):
     risks, notes = score_file(model, ROWS, tmp_path)

@@ -67,6 +67,8 @@ class Table(ModelSections):
     """Whether a line without any value is no row. False is retired for sums."""
     made_up: bool = Field(default=False, exclude_if=lambda is_made_up: not is_made_up)
     """Whether the study is a rehearsal, which reads only made-up rows. A local run sets it if a site has such rows."""
+    site_column: Text | None = Field(default=None, exclude_if=lambda name: name is None)
+    """The column that names each row's site in a table to predict. A local run sets it from its local.toml."""
     task: Literal["classification", "regression"]
     target: Text
     """The column that the model predicts."""
