@@ -19,7 +19,7 @@ from tests.support.studies.member_folders import run
 # A command that copies a row into three folders (default scratch, a chosen scratch folder, and an output's staging
 # folder), and waits for a line of input. Its argument, SIG_DFL or SIG_IGN, says how signals are handled at the start.
 HOLDING = """
-import signal, sys
+import select, signal, sys
 from pathlib import Path
 from fedbucket.ui.cli import load_command, main
 from fedbucket.files import private_scratch, replacing
@@ -30,7 +30,9 @@ def hold(**options):
             path.write_text("a row")
         try:
             print("ready", flush=True)
-            input()
+            # Python handles a signal that arrives just before a blocking call only after that call.
+            while not select.select([sys.stdin], [], [], 0.05)[0]:
+                pass
         finally:
             signal.raise_signal(signal.SIGHUP)  # a closing terminal sends a further signal during the cleanup
             print("unwound")
