@@ -4,6 +4,7 @@ If a person's rows counted as independent, ε would understate that person's pri
 be too narrow. So an identifier that repeats is either taken for the person, or the user must decide.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from fedbucket.learners.proposals.request import ModelRequest
@@ -29,6 +30,7 @@ _MANY_ROWS = 10
 _MANY_ROWS_OF_NAMED = 20
 _EVEN_FACTOR = 1.5  # values repeat evenly if none has more than this multiple of the mean number of rows
 _MIN_SERIAL_DIGITS = 6  # amounts of this size rarely all have the same number of digits
+_MIN_WIDTH_SHARE = 0.95  # of the distinct values; the rest may be placeholders or typing errors
 _FREQUENT_CODE_ROWS = 100  # a few codes tend to have most rows, although the mean is low
 
 
@@ -144,9 +146,10 @@ def _has_many_whole_values(sites: Sites, name: str) -> bool:
 
 
 def _has_serial_width(sites: Sites, name: str) -> bool:
-    """Return whether a column's whole numbers are long, and all equally so."""
-    widths = {len(text) for texts in sites.values(name) for text in texts if text.isdecimal()}
-    return len(widths) == 1 and min(widths) >= _MIN_SERIAL_DIGITS
+    """Return whether nearly all of a column's distinct values are long whole numbers of one width."""
+    texts = set().union(*sites.values(name))
+    widths = Counter(len(text) for text in texts if text.isdecimal() and len(text) >= _MIN_SERIAL_DIGITS)
+    return max(widths.values(), default=0) >= _MIN_WIDTH_SHARE * len(texts)
 
 
 def _find_largest(sites: Sites) -> Source:

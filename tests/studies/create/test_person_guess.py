@@ -168,10 +168,11 @@ def test_random_sites_keep_a_persons_rows_together(tmp_path, name, is_shuffled):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("name", ["pupil", "ref"])
-def test_long_numbers_of_one_width_are_persons_in_any_order(name):
+@pytest.mark.parametrize(("name", "first_digits"), [("pupil", 9), ("ref", 9), ("ref", 8)])
+def test_long_numbers_of_one_width_are_persons_in_any_order(name, first_digits):
     frame = simulate_panel(name).sample(frac=1, random_state=0)
     frame[name] = 200_000_011 + 1_000_003 * frame[name]
+    frame.loc[0, name] %= 10**first_digits  # a typing error can drop a digit
     assert fedbucket.new(frame, sites=3, target="died").settings.table.person == name
 
 
