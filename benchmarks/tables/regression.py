@@ -21,7 +21,7 @@ from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.settings import Table, validate
-from fedbucket.protocol.settings.tables.regression import NEWEST_PRIVATE_VERSION, PRIVATE_ROUNDS
+from fedbucket.protocol.settings.tables.regression import PRIVATE_ROUNDS, TAIL_VERSION
 from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
 from fedbucket.tables.rows.columns import Columns, Split, read_split
 from fedbucket.tables.rows.encoding import Floats
@@ -60,7 +60,7 @@ def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table
         if public_scales:
             columns[name] |= {"centre": centre, "scale": scale}
 
-    more = {"version": NEWEST_PRIVATE_VERSION} | more
+    more = {"version": TAIL_VERSION} | more
     if more.get("site_effects") and kind != "gaussian":
         more = {"site_penalty": True} | more
     if kind == "survival":

@@ -110,6 +110,16 @@ def test_a_repeated_proposal_keeps_the_stored_version_of_an_exact_fit(versions, 
     assert [json.loads(file.read_text())["table"]["glm"]["version"] for file in files] == [2, 4]
 
 
+def test_a_private_regression_of_the_release_starts_with_its_own_rounds(versions, tmp_path):
+    released, current = versions
+    consortium = MixedConsortium(tmp_path.resolve(), released, released, [released] * 3)
+    consortium.draft("odds", *GLM)
+    consortium.parent = current
+    consortium.start("odds", "odds/federation.toml")
+    published = json.loads((tmp_path / "parent/grove/public/odds/federation.json").read_text())
+    assert published["table"]["glm"]["version"] == 2
+
+
 @pytest.mark.parametrize("omitted", [(), ("holdout",)], ids=["from new", "by hand"])
 def test_repeated_statistics_open_the_stored_result(commands, omitted):
     released, current = commands

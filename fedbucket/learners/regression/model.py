@@ -16,6 +16,7 @@ from fedbucket.learners.regression import families
 from fedbucket.learners.regression.attendance import Attendance
 from fedbucket.learners.regression.cox import baseline_hazard
 from fedbucket.learners.regression.design import SITE, Design, count_parsed_rows
+from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.regression.status import FitStatus, Withheld
@@ -245,6 +246,8 @@ class RegressionModel:
             if self.table.positive_class == self.table.classes[0]:
                 return np.column_stack([mean, 1 - mean])
             return np.column_stack([1 - mean, mean])
+        if self.is_noised and self.table.has_level_round:  # as in the level round, so also in a validation
+            mean = BoundedResponses(self.design).limit_counts(self.state, parsed, mean)
         # Undo the standardisation of a Gaussian target. A Poisson count has the centre 0 and the scale 1.
         return np.asarray(self.tensors.target_centre + self.tensors.target_scale * mean)[:, None]
 

@@ -23,9 +23,10 @@ from fedbucket.protocol.settings.tables.models import (
     REGRESSIONS,
 )
 from fedbucket.protocol.settings.tables.regression import (
+    LEVEL_VERSION,
     LEVERAGE_VERSION,
     NEWEST_PRIOR,
-    NEWEST_PRIVATE_VERSION,
+    TAIL_VERSION,
     WITHHOLDING_VERSION,
     needs_site_penalty,
 )
@@ -53,7 +54,6 @@ METHOD_SETTINGS = (*VERSIONS, *_PRIORS, _ROBUST, "train.moment_weights")
 _TABLE_VERSION = 2
 _FEDAVG_VERSION = 3
 _PRIVATE_REGRESSION_VERSION = 2
-_LONG_TAILED_FAMILIES = ("gaussian", "poisson")
 
 
 def fill_methods(content: dict[str, Any]) -> None:
@@ -129,8 +129,10 @@ def _fill_table_methods(content: dict[str, Any], is_private: bool) -> None:
 def _choose_regression_version(section: Mapping[str, Any], is_private: bool) -> int:
     if not is_private:
         return WITHHOLDING_VERSION
-    if section.get("family") in _LONG_TAILED_FAMILIES:
-        return NEWEST_PRIVATE_VERSION
+    if section.get("family") in ("binomial", "poisson"):
+        return LEVEL_VERSION
+    if section.get("family") == "gaussian":
+        return TAIL_VERSION
     return _PRIVATE_REGRESSION_VERSION
 
 

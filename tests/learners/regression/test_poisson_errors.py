@@ -77,7 +77,7 @@ def test_a_stored_study_keeps_its_errors(tmp_path, robust, cov_type):
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({}, (3, False)),
+        ({}, (6, False)),
         ({"privacy": {"mechanism": "none"}}, (5, True)),
         ({"privacy": {"mechanism": "none"}, "table.glm.version": 4}, (4, True)),
         ({"privacy": {"mechanism": "none"}, "table.glm.robust": False}, (5, False)),

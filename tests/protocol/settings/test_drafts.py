@@ -61,7 +61,7 @@ METHODS = {
         SUMS
         | {
             "table.range_method": 2,
-            "table.glm.version": 2,
+            "table.glm.version": 6,
             "table.glm.prior": "cauchy",
             "table.glm.site_penalty": True,
         },

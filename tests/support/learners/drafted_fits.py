@@ -15,7 +15,7 @@ def run_draft(settings, folder, seed=0):
     generator = np.random.default_rng(seed)
     splits = []
     for site in settings.roster:
-        training, held_out = read_split(folder / f"{site}.csv", kind.table)
+        training, held_out = read_split(folder / f"{site}.csv", kind.table, per_person=settings.protects_persons)
         splits.append(Split(kind.mark_rows(training, site), held_out))
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):

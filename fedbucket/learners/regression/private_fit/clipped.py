@@ -14,6 +14,7 @@ A study has the following stages. The setting `rounds` counts only stages 3 to 5
 5. "measurement" (10 rounds, also called the *late* rounds) spends most of the budget. These rounds also sum the *meat*
    of the sandwich covariance. The estimate is one Newton step from their mean parameters, with their mean score.
 6. "curves" (1 round, for a survival model) counts the events for the survival curves.
+7. "level" (1 round, for a logistic or Poisson model) corrects the total of the predictions.
 """
 
 from collections.abc import Iterator
@@ -29,6 +30,7 @@ from fedbucket.learners.regression.private_fit.caps import MEASUREMENTS_SHARE
 from fedbucket.learners.regression.private_fit.clipped_intervals import conclude, publish_point
 from fedbucket.learners.regression.private_fit.clipped_newton import ClippedNewton
 from fedbucket.learners.regression.private_fit.clipped_sums import EDGES, ClippedSums
+from fedbucket.learners.regression.private_fit.level import LEVEL_SHARE, LevelRound
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.regression.status import FitStatus, model_tensors
@@ -40,12 +42,12 @@ from fedbucket.protocol.sums import FIT, SumRound
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves"]
+Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves", "level"]
 
 # Shares of the study's privacy budget. The budget is measured in μ² of Gaussian DP, which adds up over rounds.
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
-# Shares of the fit's budget, which is what the two above leave. With `MEASUREMENTS_SHARE`, they add up to 1.
+# Shares of the fit's budget, which is what the other rounds leave. With `MEASUREMENTS_SHARE`, they add up to 1.
 _TOTALS_SHARE = 0.02
 _HISTOGRAMS_SHARE = 0.09
 _STEPS_SHARE = 0.235
@@ -63,12 +65,14 @@ _DISAGREEMENT_SDS = 6  # two row counts disagree if they differ by this many sta
 
 
 def fit_share(table: Table) -> float:
-    """Return the share of the budget that is left for the fit after the range rounds and the survival curves."""
+    """Return the share of the budget that is left for the fit after the ranges, the curves and the level."""
     share = 1.0
     if table.unscaled:
         share -= _RANGES_SHARE
     if table.survival:
         share -= _CURVES_SHARE
+    if table.has_level_round:
+        share -= LEVEL_SHARE
     return share
 
 
@@ -123,6 +127,7 @@ class ClippedLearner(SumLearner):
         unscaled = {name: study.table.features[name] for name in study.table.unscaled}
         self._ranges = RangeFinder(study, unscaled, _RANGES_SHARE)
         self._sums = ClippedSums(self._design)
+        self._level = LevelRound(self._sums, event_count_noise_sd(study))
         self._fit_share = fit_share(study.table)
         self._newton = ClippedNewton(self._sums, study.noise_at(self._fit_share))
         # Of `study.rounds`, one is the last histogram, each step takes two, and the rest are measurements.
@@ -136,6 +141,8 @@ class ClippedLearner(SumLearner):
 
     def initial_state(self) -> State:
         tensors = model_tensors(self._design, is_noised=True) | BoundedResponses(self._design).target_state()
+        if self._table.has_level_round:
+            tensors |= self._level.initial_state()
         return tensors | self._newton.initial_state(self.study.rows) | dict(self._ranges.initial_state())
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
@@ -163,6 +170,8 @@ class ClippedLearner(SumLearner):
                 return self._sums.sum_histogram(state, rows, is_late=stage == "last histogram")
             case "curves":
                 return LifeTable(self._table).sum_rows(rows)
+            case "level":
+                return self._level.sum_rows(state, rows)
         return self._sums.sum_moments(state, rows, with_meat=stage == "measurement")
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
@@ -175,6 +184,8 @@ class ClippedLearner(SumLearner):
             return LifeTable(self._table).step(total)
         try:
             with np.errstate(all="ignore"):  # the totals are not trusted, and may overflow or give NaN
+                if stage == "level":
+                    return self._level.step(state, total)
                 return self._fit(round_, state, total)
         except np.linalg.LinAlgError:  # the totals caused an overflow, so the round counts as void
             return {}
@@ -204,6 +215,8 @@ class ClippedLearner(SumLearner):
             yield "measurement", SumRound(FIT, measurement_size, scale * MEASUREMENTS_SHARE / self._measurements)
         if self._table.survival:
             yield "curves", SumRound("curves", LifeTable(self._table).size, _CURVES_SHARE)
+        if self._table.has_level_round:
+            yield "level", self._level.planned
 
     def _standardise(self, state: State) -> State:
         """Return the state with a centre (the median) and a scale for each input that the range rounds measured."""
@@ -272,6 +285,8 @@ class ClippedLearner(SumLearner):
             return updates, FitStatus.TOO_NOISY
 
         updates |= conclude(self._sums, state, solution, outsiders)
+        if self._table.has_level_round:
+            updates |= self._level.choose_cap(state)
         # Give intervals only once more than half of the planned measurements are complete.
         if ClippedState(updates).tally.rounds > self._measurements / 2:
             return updates, FitStatus.CONVERGED

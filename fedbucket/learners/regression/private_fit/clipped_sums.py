@@ -31,6 +31,7 @@ from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.regression.private_fit.state import Caps, ClippedState
 from fedbucket.learners.regression.private_fit.tails import TAIL_EDGES, count_outliers
 from fedbucket.learners.sums.learner import State
+from fedbucket.protocol.settings.tables.regression import TAIL_VERSION
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
@@ -38,7 +39,6 @@ EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened 
 OUTLIER_SHARE = 2 / 3  # the share of the totals round's budget that counts outliers, if any term is numeric
 _MAX_MAGNITUDE = 1e12  # limits exposures and the parent's whitening, coefficients and caps, to keep products finite
 _LARGEST_LOG = 30.0  # limits a linear predictor on the log or logit scale
-_FIRST_TAIL_VERSION = 3  # the first `regression.version` that allows for a long tail of the response
 _TILE_COLUMNS = 1024  # `_multiply` handles this many columns (one tile) at a time, so that they stay in the CPU cache
 
 
@@ -137,7 +137,7 @@ class ClippedSums:
     @property
     def allows_for_tail(self) -> bool:
         """Whether the fit allows for a long tail of the response (see the module `long_tails`)."""
-        return self.may_have_tail and self.design.table.regression.version >= _FIRST_TAIL_VERSION
+        return self.may_have_tail and self.design.table.regression.version >= TAIL_VERSION
 
     @property
     def totals_share(self) -> float:
@@ -213,6 +213,18 @@ class ClippedSums:
         if with_meat:
             matrices.append((scores * unit_weights) @ scores.T / caps.meat)
         return np.concatenate([score_sum, *map(pack_symmetric, matrices)])
+
+    def measure_level(self, state: State, rows: Columns) -> tuple[Floats, Floats]:
+        """Return each unit's residual and variance in a GLM, shape (2, units), and the units' weights."""
+        evaluated = self._evaluate(state, rows)
+        (residuals,) = evaluated.residuals
+        (variances,) = evaluated.variances
+        if self.design.table.family == "poisson":  # a count's variance is its prediction, which is bounded
+            complete = self.design.complete_rows(rows)
+            bounded = BoundedResponses(self.design)
+            variances = bounded.limit_counts(state, complete.values, variances)
+            residuals = bounded.response(complete) - variances
+        return evaluated.by_unit(np.vstack([residuals, variances])), evaluated.weights
 
     def _outcomes(self, state: State, rows: Columns) -> tuple[Floats, Floats]:
         """Return responses and exposures, shape (pieces, n).

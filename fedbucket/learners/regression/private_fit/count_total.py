@@ -1,8 +1,7 @@
-"""Keep a private Poisson model from predicting a wrong total. Everything here uses only released sums.
+"""Decide whether a private regression can vouch for the total of its predictions, from released sums alone.
 
-A fit without noise predicts exactly the observed total. A private fit can miss it in three ways. Its intercept can
-drift, and it clips the scores of rows with extreme inputs, so nothing holds their predictions down. `correct_counts`
-corrects both. And its sums may be too noisy or too clipped to determine the total, which `has_uncertain_total` detects.
+The level round measures the total of a logistic or Poisson model. If the round was void, or the study has none, the
+sums of the fit give a rougher estimate of the total's error.
 """
 
 import math
@@ -12,13 +11,12 @@ import numpy as np
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.private_fit.clipped import infer_event_count_noise_sd
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
-from fedbucket.learners.regression.private_fit.drift import measure_drift
+from fedbucket.learners.regression.private_fit.drift import has_drifted, measure_drift
+from fedbucket.learners.regression.private_fit.level import LARGEST_TOTAL_ERROR
 from fedbucket.learners.regression.private_fit.long_tails import estimate_clipped_covariance
-from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.regression.status import Withheld
-from fedbucket.tables.rows.columns import Parsed
-from fedbucket.tables.rows.encoding import Floats
+from fedbucket.protocol.settings import Numeric
 
 _LARGEST_ERROR = 0.17  # relative to the total; chosen on public tables, so that few totals are off by over a quarter
 _CHANCE_SDS = 2.0  # two measurements of the total may differ by this many standard deviations of their noise
@@ -29,36 +27,50 @@ def is_private_count(model: RegressionModel) -> bool:
     return model.is_noised and model.table.family == "poisson"
 
 
-def correct_counts(model: RegressionModel, parsed: Parsed, counts: Floats) -> Floats:
-    """Return predicted counts, shape (n, 1), without the drift, and within the bound that the fit's counts had.
-
-    That limit grows in proportion to an exposure that is far above the typical one.
-    """
-    if _needs_check(model):
-        counts = counts * math.exp(-measure_drift(model))
-    responses = BoundedResponses(model.design)
-    _, bound = responses.response_range
-    if model.table.exposure is None:
-        return np.minimum(counts, bound)
-    exposures = model.design.values_of(model.table.exposure, parsed) / responses.exposure_unit(model.state)
-    return np.asarray(np.minimum(counts, bound * np.maximum(exposures, 1)[:, None]))
-
-
 def has_uncertain_total(model: RegressionModel) -> bool:
-    """Return whether a fit that withholds a term cannot vouch for the total of its predictions."""
-    if not is_private_count(model) or not _needs_check(model):
+    """Return whether a private fit's predictions may well be far too high or too low on average.
+
+    Each test is written so that NaN counts as too large an error.
+    """
+    fit = ClippedState(model.state)
+    if "late.information" not in model.state or not fit.tally.rounds:
         return False
-    return not estimate_total_error(model) <= _LARGEST_ERROR  # NaN counts as too large
+    if fit.level.rounds:
+        return not fit.level.error <= LARGEST_TOTAL_ERROR
+    if has_drifted(model):
+        return True
+    if _is_amount(model):
+        return not _estimate_mean_error(model) <= LARGEST_TOTAL_ERROR
+    withholds_a_term = any(reason != Withheld.GIVEN for reason in model.withheld)
+    return is_private_count(model) and withholds_a_term and not estimate_total_error(model) <= _LARGEST_ERROR
 
 
-def _needs_check(model: RegressionModel) -> bool:
-    """Return whether a private fit withholds a term, and has the measurements by which to check its total."""
-    is_measured = "late.information" in model.state and ClippedState(model.state).tally.rounds > 0
-    return is_measured and any(reason != Withheld.GIVEN for reason in model.withheld)
+def _is_amount(model: RegressionModel) -> bool:
+    """Return whether the model is linear, and its outcome is never negative. Other outcomes have no relative error."""
+    target = model.table.columns[model.table.target]
+    is_linear = model.table.family == "gaussian"
+    return is_linear and isinstance(target, Numeric) and target.range is not None and target.range[0] >= 0
+
+
+def _estimate_mean_error(model: RegressionModel) -> float:
+    """Return the standard deviation of the noise in a linear model's mean prediction, relative to that mean."""
+    fit = ClippedState(model.state)
+    unwhitening = np.linalg.inv(fit.whitening)
+    products = unwhitening @ unwhitening[-1]  # each parameter's term times the intercept's, averaged over the units
+    mean = fit.target_centre + fit.target_scale * products @ fit.late_points / fit.tally.rounds / products[-1]
+    rows = fit.scale.rows * products[-1]
+    return float(fit.target_scale * _estimate_score_noise(fit) / rows / mean) if mean > 0 else math.inf
+
+
+def _estimate_score_noise(fit: ClippedState) -> float:
+    """Return the standard deviation of the noise in the intercept's score, which is the sum of the residuals."""
+    noise_sd = math.sqrt(fit.tally.noise_variance) / fit.tally.rounds
+    to_intercept = np.linalg.inv(fit.whitening)[-1]
+    return float(fit.caps.score * noise_sd * np.linalg.norm(to_intercept @ np.linalg.inv(fit.squeeze)))
 
 
 def estimate_total_error(model: RegressionModel) -> float:
-    """Return the root mean square error of the predicted total, relative to that total.
+    """Return the root mean square error of a count's predicted total, relative to that total.
 
     The intercept's information is the sum of the predicted counts, and its score the sum of the residuals.
     """
@@ -71,7 +83,6 @@ def estimate_total_error(model: RegressionModel) -> float:
     if predicted <= 0:
         return math.inf
 
-    score_noise = fit.caps.score * noise_sd * np.linalg.norm(to_intercept @ np.linalg.inv(fit.squeeze))
     hidden_variance = 0.0
     if sums.allows_for_tail:
         hidden_tail = estimate_clipped_covariance(sums, model.state, fit.late_meat / rounds, noise_sd)
@@ -79,7 +90,7 @@ def estimate_total_error(model: RegressionModel) -> float:
     seen = predicted + float(to_intercept @ fit.late_score) / rounds
     seen_noise = fit.caps.information * noise_sd * float(to_intercept @ to_intercept)
     return math.hypot(
-        score_noise / predicted,
+        _estimate_score_noise(fit) / predicted,
         math.sqrt(hidden_variance) / predicted,
         measure_drift(model),
         _measure_unseen_share(model, seen, seen_noise),

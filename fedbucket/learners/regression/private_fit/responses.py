@@ -9,7 +9,7 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.settings import Numeric
-from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats
 
 # An *exposure* is what a count is relative to, such as the time under observation. Its unit is this multiple of the
@@ -54,6 +54,19 @@ class BoundedResponses:
         index = list(self.design.numbers).index(name)
         centre = float(RegressionState(state).centres[index])
         return EXPOSURE_SPAN * max(centre, 1e-100)  # above 0, because exposures are divided by this unit
+
+    def limit_counts(self, state: State, parsed: Parsed, counts: Floats) -> Floats:
+        """Return predicted counts, shape (n,), within the bound that the fit's counts had.
+
+        The fit clips rows with extreme inputs, so nothing else holds their predictions down. The limit grows in
+        proportion to an exposure that is far above the typical one.
+        """
+        _, bound = self.response_range
+        name = self.design.table.exposure
+        if name is None:
+            return np.minimum(counts, bound)
+        exposures = self.design.values_of(name, parsed) / self.exposure_unit(state)
+        return np.asarray(np.minimum(counts, bound * np.maximum(exposures, 1)))
 
     def response(self, rows: Columns) -> Floats:
         """Return each row's response, within `response_range`."""

@@ -9,7 +9,7 @@ A *unit* is a row, or all rows of one person.
 from typing import NamedTuple
 
 from fedbucket.learners.regression.state import RegressionState
-from fedbucket.learners.sums.state_view import TensorField
+from fedbucket.learners.sums.state_view import Scalar, TensorField
 
 
 class Caps(NamedTuple):
@@ -44,6 +44,18 @@ class LateTally(NamedTuple):
     coverage: float
 
 
+class Level(NamedTuple):
+    """The tensor `level.result` of a fit with a level round.
+
+    Attributes:
+        rounds: 1 once that round is complete.
+        error: the standard deviation of the noise in the measured total, relative to that total.
+    """
+
+    rounds: float
+    error: float
+
+
 class ClippedState(RegressionState):
     """The state of `ClippedLearner`. The parameters are the slopes, followed by the intercepts."""
 
@@ -59,6 +71,13 @@ class ClippedState(RegressionState):
     late_score = TensorField("late.score")
     late_information = TensorField("late.information")
     late_meat = TensorField("late.meat")
+
+    level_cap = Scalar("level.cap")  # the bound on a unit's vector in the level round
+
+    @property
+    def level(self) -> Level:
+        """The level round's result. A study without that round has completed none."""
+        return Level(*self.tensors.get("level.result", (0.0, 0.0)))
 
     @property
     def caps(self) -> Caps:

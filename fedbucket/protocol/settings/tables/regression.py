@@ -17,11 +17,12 @@ Ridge = Annotated[float, Field(ge=0, le=LARGEST)]
 Interactions = tuple[tuple[Text, Text], ...]
 
 MIN_PRIVATE_ROUNDS = 6  # the first half of the rounds approach the solution; the later rounds' estimates are averaged
-PRIVATE_ROUNDS = 25  # the coverage of the confidence intervals was measured with this many rounds (versions 2 and 3)
+PRIVATE_ROUNDS = 25  # the coverage of the confidence intervals was measured with this many rounds
 EXACT_ROUNDS = 15  # most exact fits converge in half as many, but one very strong input needs these
-NEWEST_PRIVATE_VERSION = 3  # the newest `Regression.version` that changes a private fit
+TAIL_VERSION = 3  # from this `Regression.version` on, a private fit of a number or a count allows for a long tail
 WITHHOLDING_VERSION = 4  # from this version on, an exact fit gives no estimate for collinear terms, instead of failing
 LEVERAGE_VERSION = 5  # from this version on, an exact Poisson fit corrects its robust errors for the rows' leverage
+LEVEL_VERSION = 6  # from this version on, a private logistic or Poisson fit has a round that corrects its total
 MAX_STEPS = 50  # the largest number of time points in a survival model's grid
 AUTO: Final = "auto"
 NEWEST_PRIOR: Final = "cauchy"
@@ -36,7 +37,7 @@ def needs_site_penalty(section: Mapping[str, Any], is_private: bool) -> bool:
 class Regression(Document):
     """What generalised linear models and survival models have in common."""
 
-    version: Literal[1, 2, 3, 4, 5] = Field(1, exclude_if=lambda version: version == 1)
+    version: Literal[1, 2, 3, 4, 5, 6] = Field(1, exclude_if=lambda version: version == 1)
     """The version of the fitting method:
 
     1. A private fit weights rows by their inputs, and is biased unless the model is exactly right.
@@ -44,6 +45,7 @@ class Regression(Document):
     3. A private fit of a number or a count allows for a long tail.
     4. An exact fit gives no estimate for collinear terms, instead of failing.
     5. An exact Poisson fit corrects its robust errors for small samples (HC3), unless they are clustered by person.
+    6. A private logistic or Poisson fit measures and corrects the total of its predictions, in one more round.
     """
     inputs: tuple[Text, ...] | None = Field(None, exclude_if=absent_unless_used)
     """The columns that get coefficients, each as NAME or log(NAME); None takes all."""

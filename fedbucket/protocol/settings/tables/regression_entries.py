@@ -41,7 +41,8 @@ class RegressionEntry(ModelEntry):
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
         if is_private:
-            return self.count_range_rounds(table) + _TOTALS_ROUNDS
+            level_rounds = 1 if table.has_level_round else 0
+            return self.count_range_rounds(table) + _TOTALS_ROUNDS + level_rounds
         return MOMENT_ROUNDS
 
     def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:

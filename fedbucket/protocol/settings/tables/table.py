@@ -24,7 +24,7 @@ from fedbucket.protocol.settings.tables.models import (
     ModelName,
     ModelSections,
 )
-from fedbucket.protocol.settings.tables.regression import Family, Glm, Survival, source_column
+from fedbucket.protocol.settings.tables.regression import LEVEL_VERSION, Family, Glm, Survival, source_column
 from fedbucket.protocol.settings.tables.statistics import QUANTILE_ROUNDS
 from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts
 
@@ -165,6 +165,13 @@ class Table(ModelSections):
     def has_class_levels(self) -> bool:
         """Whether a private fit of this model ends with the rounds that correct each class's predicted total."""
         return self.model == "additive" and bool(self.classes) and self.method >= CLASS_LEVEL_METHOD
+
+    @property
+    def has_level_round(self) -> bool:
+        """Whether a private fit of this model ends with the round that corrects a GLM's predicted total."""
+        return (
+            self.model == "glm" and self.family in ("binomial", "poisson") and self.regression.version >= LEVEL_VERSION
+        )
 
     @property
     def has_solver_choice(self) -> bool:

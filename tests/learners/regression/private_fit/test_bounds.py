@@ -20,6 +20,7 @@ from tests.support.learners.sensitivity import INPUTS, measure_sensitivities
 
 INTERACTIONS = {"interactions": [["free", "ward"], ["free", "agreed"]]}
 CURVES = {"time": "years", "event": "1", "grid": [20, 40, 70], "group": "ward"}
+LEVELLED = ("binomial", "poisson")
 TINY = 5e-324  # the smallest positive float
 HUGE = 1.7e308  # nearly the largest float
 
@@ -37,6 +38,8 @@ MODELS = {
 
 TABLES = {f"{name} 2": with_regression_changes(table, version=2) for name, table in MODELS.items()}
 TABLES |= {f"{name} 3": with_regression_changes(MODELS[name], version=3) for name in ("gaussian", "poisson")}
+TABLES |= {f"{name} 6": with_regression_changes(MODELS[name], version=6) for name in LEVELLED}
+TABLES |= {f"{name} 6, persons": TABLES[f"{name} 6"].model_copy(update={"person": "id"}) for name in LEVELLED}
 TABLES["logarithms"] = with_regression_changes(
     TABLES["binomial 2"], inputs=("log(free)", "log(gaps)", "gaps", "ward"), interactions=(), site_effects=("a", "b")
 )
@@ -64,7 +67,9 @@ def test_search_detects_unbounded_information(monkeypatch):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("name", ["binomial 2", "poisson 2", "poisson 3", "survival 2"])
+@pytest.mark.parametrize(
+    "name", ["binomial 2", "binomial 6, persons", "poisson 2", "poisson 3", "poisson 6, persons", "survival 2"]
+)
 def test_person_bound_holds_across_chunks(name, monkeypatch):
     monkeypatch.setattr(Columns.chunks, "__defaults__", (25,))  # chunks of 25 rows split the 40 rows of person 0
     learner = learner_of(name)
@@ -85,7 +90,7 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("version", [2, 6])
 @pytest.mark.parametrize(
     "table",
     [
