@@ -106,7 +106,7 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
             private = by_term[term]
             if private.low is None or private.high is None:
                 continue  # the interval was withheld
-            if private.standard_error and exact.standard_error:
+            if private.standard_error and exact.standard_error and exact.estimate is not None:
                 widths[study, index] = private.standard_error / exact.standard_error
                 covers[study, index] = private.low <= exact.estimate <= private.high
         for point in results.curves:

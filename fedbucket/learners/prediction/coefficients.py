@@ -26,6 +26,7 @@ class Coefficient(Document):
     """One term's coefficient, per unit of its column.
 
     Attributes:
+        estimate: None if the study's figures show that it is wrong, because a site seems to use another unit.
         low, high: the 95 % interval. Like the standard error and the p-value, they are None if `withheld` is set.
         ratio, ratio_low, ratio_high: the odds, rate or hazard ratio with its interval; None for a term without a ratio.
         withheld: why the term has no interval.
@@ -33,7 +34,7 @@ class Coefficient(Document):
     """
 
     term: str
-    estimate: float
+    estimate: float | None
     standard_error: float | None
     low: float | None
     high: float | None

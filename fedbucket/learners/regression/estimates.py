@@ -174,12 +174,13 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
             withheld_reason = SITE_LEVEL
         has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
         has_other_unit = any(factor.is_value and factor.column in other_units for factor in term)
-        if other_units and (is_intercept or design.is_site_effect(term)):  # they absorb the slope's error
+        absorbs_error = is_intercept or design.is_site_effect(term)
+        if (other_units and absorbs_error) or model.table.target in other_units:
             has_other_unit = True
-        if has_other_unit and withheld_reason != SITE_LEVEL and code != Withheld.INSEPARABLE:
-            withheld_reason = OTHER_UNIT
-            has_ratio = False
         coefficient = _make_coefficient(design.name_term(term), value, error, withheld_reason, has_ratio)
+        if has_other_unit and withheld_reason != SITE_LEVEL and code != Withheld.INSEPARABLE:
+            coefficient = _make_coefficient(coefficient.term, value, error, OTHER_UNIT, has_ratio=False)
+            coefficient = coefficient.model_copy(update={"estimate": None})  # it is wrong, and not merely imprecise
         conditions = [f"{column} = {origin}" for column, origin in design.list_conditions(term)]
         yield coefficient.model_copy(update={"applies_at": " and ".join(conditions) or None})
 

@@ -1,8 +1,9 @@
-"""Find the inputs that some sites seem to have in another unit, from a regression's released figures alone.
+"""Find the columns that some sites seem to have in another unit, from a regression's released figures alone.
 
 A deployed site never refuses a study for its values, so only the result can stop such an input from giving a wrong
-slope. With site effects, the information matrix holds each site's mean of each input. Without them, an exact fit still
-has the overall mean, which is compared with the study's typical size.
+slope. With site effects, the information matrix holds each site's mean of each input, and a linear model's coefficients
+then give that of the outcome. Without them, an exact fit still has each input's overall mean, which is compared with
+the study's typical size.
 """
 
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from fedbucket.learners.regression.design import Design, Factor
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.regression.status import Withheld
-from fedbucket.protocol.settings import Numeric
+from fedbucket.learners.sums.units import has_unit
 from fedbucket.tables.checks.typical_sizes import OTHER_UNIT_FACTOR
 from fedbucket.tables.rows.encoding import Floats
 
@@ -36,7 +37,7 @@ class _SiteMeans(NamedTuple):
 
 
 def find_other_units(model: RegressionModel) -> list[str]:
-    """Return the numeric inputs whose sizes differ eightfold between sites, unless the study confirms their unit."""
+    """Return the numeric columns whose sizes differ eightfold between sites, unless the study confirms their unit."""
     design = model.design
     if model.is_noised:
         has_site_means = len(design.sites) > 1 and "late.information" in model.state
@@ -50,27 +51,26 @@ def find_other_units(model: RegressionModel) -> list[str]:
         scale = float(model.tensors.scales[position])
         typical = design.table.typical_sizes.get(name, np.inf)
         if has_site_means:
-            read_means = _read_noisy_means if model.is_noised else _read_exact_means
-            with np.errstate(all="ignore"):  # a site without rows has no mean
-                means, noise_sds, spread = read_means(model, design.terms.index((factor,)))
+            means, noise_sds, spread = _read_means(model, design.terms.index((factor,)))
             differs = _has_two_sizes(_SiteMeans(centre + scale * means, scale * noise_sds, scale * spread), typical)
         else:
             is_far = abs(centre) >= _OVERALL_FACTOR * typical
             differs = not model.is_noised and is_far and scale <= _MAX_RELATIVE_SPREAD * abs(centre)
         if differs:
             names.append(name)
+
+    target = design.table.target
+    if has_site_means and design.table.family == "gaussian" and has_unit(target, design.table):
+        typical = design.table.typical_sizes.get(target, np.inf)
+        if _has_two_sizes(_predict_site_means(model), typical):
+            names.insert(0, target)
     return names
 
 
 def _list_measurements(design: Design) -> Iterator[tuple[str, Factor]]:
-    """Yield the inputs that have a unit, which flags and short scales lack. Site effects absorb a logarithm's unit."""
-    table = design.table
-    for name, column in design.inputs.items():
-        if not isinstance(column, Numeric) or column.same_unit or name not in table.columns:
-            continue
-        is_flag = (column.centre, column.scale) == (0, 1)
-        is_short_scale = bool(table.typical_sizes) and name not in table.typical_sizes
-        if not is_flag and not is_short_scale:
+    """Yield the inputs that have a unit. Site effects absorb a logarithm's unit."""
+    for name in design.inputs:
+        if has_unit(name, design.table):
             yield name, design.factors_of(name)[0]
 
 
@@ -103,6 +103,26 @@ def _select_sites(design: Design) -> Floats:
     selection = np.eye(len(design.terms))[design.is_intercept]
     selection[:, 0] = 1.0
     return selection
+
+
+def _predict_site_means(model: RegressionModel) -> _SiteMeans:
+    """Return a linear model's mean prediction at each site, which is that site's mean outcome."""
+    fit = model.tensors
+    site_terms = _select_sites(model.design)  # shape (sites, terms)
+    for term in np.flatnonzero(~model.design.is_intercept):
+        site_terms[:, term] = _read_means(model, int(term)).means
+    means = fit.target_centre + fit.target_scale * site_terms @ fit.coefficients
+    variances = np.einsum("ij,jk,ik->i", site_terms, fit.covariance, site_terms)
+    errors = fit.target_scale * np.sqrt(np.maximum(variances, 0))
+    # A mean of n rows has the variance spread² / n, and the sites' n add up to all rows. Noise overstates this spread.
+    with np.errstate(all="ignore"):
+        spread = np.sqrt(max(fit.counts.rows, 1) / np.nansum(1 / np.square(errors)))
+    return _SiteMeans(means, errors, float(spread))
+
+
+def _read_means(model: RegressionModel, term: int) -> _SiteMeans:
+    with np.errstate(all="ignore"):  # a site without rows has no mean
+        return _read_noisy_means(model, term) if model.is_noised else _read_exact_means(model, term)
 
 
 def _read_exact_means(model: RegressionModel, term: int) -> _SiteMeans:

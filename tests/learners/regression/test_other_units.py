@@ -101,8 +101,34 @@ def test_a_result_withholds_only_the_input_with_another_unit(tmp_path, sites, op
     write_columns(tmp_path / "site1.csv", convert(tables[1], factor))
     _, terms = fit_draft(settings, tmp_path)
     assert terms["creatinine"].withheld == OTHER_UNIT
-    assert (terms["creatinine"].low, terms["creatinine"].ratio) == (None, None)
+    assert (terms["creatinine"].estimate, terms["creatinine"].low, terms["creatinine"].ratio) == (None, None, None)
     assert terms["age"].withheld != OTHER_UNIT
+
+
+@pytest.mark.parametrize(
+    ("sites", "options", "factor"),
+    [(3, EXACT, 88.4), (3, EXACT, 1 / 88.4), (20, EXACT, 10), (3, {"bounds": (0, 5)}, 1 / 88.4)],
+    ids=str,
+)
+def test_an_outcome_with_another_unit_withholds_every_term(tmp_path, sites, options, factor):
+    tables = simulate(sites)
+    analysis = RegressionRequest(inputs=["age", "died"], **options)
+    settings = draft_study(tmp_path, tables, analysis, target="creatinine").settings
+    _, terms = fit_draft(settings, tmp_path)
+    assert OTHER_UNIT not in {term.withheld for term in terms.values()}
+
+    write_columns(tmp_path / "site1.csv", convert(tables[1], factor))
+    _, terms = fit_draft(settings, tmp_path)
+    assert {(term.estimate, term.withheld) for term in terms.values()} == {(None, OTHER_UNIT)}
+
+
+def test_an_outcome_whose_mean_is_near_0_at_one_site_has_one_unit(tmp_path):
+    shifts = (0, 0.3, 0.4)
+    tables = [
+        rows.assign(creatinine=np.log(rows.creatinine) + shift) for rows, shift in zip(simulate(), shifts, strict=True)
+    ]
+    settings = draft_study(tmp_path, tables, RegressionRequest(inputs=["age"], **EXACT), target="creatinine").settings
+    assert fit_draft(settings, tmp_path)[1]["age"].withheld is None
 
 
 @pytest.mark.parametrize("options", [EXACT, {}], ids=str)
@@ -116,7 +142,7 @@ def test_another_unit_withholds_the_intercepts_and_the_predictions(tmp_path, opt
     assert [row.label for row in rows if row.cells[0] != NOT_GIVEN] == ["age", "days"]
     exported = next(_list_data(model.estimates, settings.roster))
     assert [term for term, estimate, *_ in exported.rows if estimate is not None] == ["age", "days"]
-    with pytest.raises(TaskError, match="cannot predict from 'creatinine': a site seems to use another unit"):
+    with pytest.raises(TaskError, match="cannot predict, because of 'creatinine': a site seems to use another unit"):
         model.predict(tables[0])
 
 

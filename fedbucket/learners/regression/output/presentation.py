@@ -10,7 +10,6 @@ from typing import Any
 
 from fedbucket.learners.prediction.coefficients import WEIGHTED_ROWS, Estimates, format_first_names
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.estimates import OTHER_UNIT
 from fedbucket.learners.regression.output.answers import find_answers
 from fedbucket.learners.regression.output.curve_exhibits import Curves
 from fedbucket.learners.regression.output.method_text import describe_methods, describe_outcome
@@ -332,7 +331,6 @@ def _list_data(estimates: Estimates, roster: Sequence[str]) -> Iterator[DataTabl
         ("by-site", estimates.by_site, None),
     ):
         rows = [record.model_dump() for record in records]
-        rows = [row | {"estimate": None} if row.get("withheld") == OTHER_UNIT else row for row in rows]
         if rows:
             longest_row = max(rows, key=len)  # only some coefficients have `applies_at`
             field_names = list(longest_row)

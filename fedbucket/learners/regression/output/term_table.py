@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from fedbucket.learners.prediction.coefficients import Coefficient, Estimates
 from fedbucket.learners.regression.design import SITE, Design, Factor, Term
-from fedbucket.learners.regression.estimates import OTHER_UNIT
 from fedbucket.learners.results.exhibits import CI, Axis, Mark, Row, Table
 from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.results.names import Names
@@ -93,7 +92,7 @@ class TermTable:
     def effect(self, term: Term) -> Estimate | None:
         """Return a term's ratio or difference per step; None if its interval is withheld."""
         coefficient = self.coefficients[term]
-        if coefficient.low is None or coefficient.high is None:
+        if coefficient.estimate is None or coefficient.low is None or coefficient.high is None:
             return None
         return self.per_step(term, estimate_from_bounds(coefficient.estimate, coefficient.low, coefficient.high))
 
@@ -191,7 +190,7 @@ class TermTable:
         for term in self.main_effects(name):
             if self.effect(term) is not None:
                 step = self.step(name).size if term[0].is_value else 1.0
-                sizes.append(step * abs(self.coefficients[term].estimate))
+                sizes.append(step * abs(self.coefficients[term].estimate or 0.0))
         return max(sizes)
 
     def _list_rows(self, name: str, terms: list[Term], is_main: bool) -> Iterator[Row]:
@@ -243,7 +242,7 @@ class TermTable:
     def _measure_evidence(self, term: Term) -> float:
         """Return the absolute value of a term's z statistic; 0 if its interval is withheld."""
         coefficient = self.coefficients[term]
-        if not coefficient.standard_error:
+        if coefficient.estimate is None or not coefficient.standard_error:
             return 0.0
         return abs(coefficient.estimate) / coefficient.standard_error
 
@@ -303,8 +302,7 @@ def _format_coefficient(row: Coefficient) -> tuple[str, ...]:
         return format_significant(value, 4)
 
     if row.low is None:
-        estimate = None if row.withheld == OTHER_UNIT else row.estimate
-        return format_cell(estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN
+        return format_cell(row.estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN
     p_value = NOT_GIVEN if row.p_value is None else format_p(row.p_value)
     ratio = NOT_GIVEN
     if row.ratio is not None:
