@@ -12,7 +12,8 @@ from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.counts import describe_counts
 from fedbucket.learners.statistics.estimates import Counting, Histogram, read_histograms
-from fedbucket.learners.statistics.lost_ends import find_lost_ends
+from fedbucket.learners.statistics.lost_ends import LOST_ENDS, find_lost_ends
+from fedbucket.learners.statistics.other_units import TWO_SIZES, find_other_units
 from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.protocol import keys
@@ -47,8 +48,7 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     count_noise_sd = StatisticsState(state).noise_sd
     statistics_study = Counting(settings, table, settings.guarantee, error=count_noise_sd)
     sites = kind.read_site_states(store, round_, state)  # empty without per-site results
-    lost_ends = find_lost_ends(statistics_study.learner, state, filter(None, sites.values()))
-    statistics_study = replace(statistics_study, lost_ends=frozenset(lost_ends))
+    statistics_study = replace(statistics_study, withheld=_find_wrong_columns(statistics_study, state, sites))
     baseline = baseline_table(statistics_study, state)
     absences = read_absences(store, settings, kind.plan, round_)
     counted = list_counted(store, settings, round_)
@@ -87,6 +87,16 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         results["tables"] += row_flow["tables"]  # add back the tables that the merge above has replaced
         results["baseline_by_site"] = baseline_by_site
     return results
+
+
+def _find_wrong_columns(study: Counting, state: State, sites: Mapping[str, State | None]) -> dict[str, str]:
+    """Return the reason for each column whose summary the released figures show to be wrong."""
+    site_states = list(filter(None, sites.values()))
+    reasons = dict.fromkeys(find_lost_ends(study.learner, state, site_states), LOST_ENDS)
+    is_consortium = study.settings.study is not None
+    if is_consortium:  # a local run has compared the files themselves
+        reasons |= dict.fromkeys(find_other_units(study.learner, state, site_states), TWO_SIZES)
+    return reasons
 
 
 def _read_sites(
