@@ -1,4 +1,4 @@
-"""The last release reads the invitation of every default kind of study, and `invite` says so."""
+"""The last release reads the invitation of every default kind of study that it can run, and `invite` says so."""
 
 import json
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedbucket import new_from_model
+from fedbucket import __version__, new_from_model
 from fedbucket.protocol.consortium.invitations import Invitation, canonical_json_bytes, read_invitation
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidDocument
@@ -64,10 +64,12 @@ def stated_versions(tmp_path_factory):
 
 
 @pytest.mark.lengthy
-def test_the_release_reads_every_invitation(stated_versions, tmp_path):
+def test_the_release_reads_every_invitation_without_a_newer_method(stated_versions, tmp_path):
     verdicts = run_released(extract_release(tmp_path), "-c", READER, *stated_versions).split()
     for (path, stated), verdict in zip(stated_versions.items(), verdicts, strict=True):
-        assert (stated, verdict) == (RELEASE, "True"), path
+        table = read_invitation(path).table
+        has_newer_method = table is not None and (table.has_class_levels or table.has_level_round)
+        assert (stated, verdict) == ((__version__, "False") if has_newer_method else (RELEASE, "True")), path
 
 
 @pytest.mark.parametrize(("is_intact", "remedy"), [(True, "needs a newer fedbucket"), (False, "Ask the coordinator")])

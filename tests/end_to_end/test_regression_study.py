@@ -31,7 +31,7 @@ def test_old_draft_gets_the_new_method_and_a_forecast(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     printed = parties.parent(f"{START_FROM_DRAFT} --set privacy.epsilon=1")
     # The draft states no version, so it gets today's, and keeps the rounds that it states.
-    assert study(parties).table.glm.version == 2
+    assert study(parties).table.glm.version == 6
     assert study(parties).rounds == 12
     assert "Intervals are likely to be withheld" in printed
     assert "secure aggregation with all sites required" in printed

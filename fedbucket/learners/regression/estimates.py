@@ -178,7 +178,7 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
         if (other_units and absorbs_error) or model.table.target in other_units:
             has_other_unit = True
         coefficient = _make_coefficient(design.name_term(term), value, error, withheld_reason, has_ratio)
-        if has_other_unit and withheld_reason != SITE_LEVEL and code != Withheld.INSEPARABLE:
+        if has_other_unit and not design.is_site_level(term, model.is_noised):
             coefficient = _make_coefficient(coefficient.term, value, error, OTHER_UNIT, has_ratio=False)
             coefficient = coefficient.model_copy(update={"estimate": None})  # it is wrong, and not merely imprecise
         conditions = [f"{column} = {origin}" for column, origin in design.list_conditions(term)]
