@@ -22,6 +22,7 @@ from fedbucket.tables.rows.encoding import Floats
 # A mean near 0 is eightfold below any other, so the larger mean must also be this many within-site standard deviations.
 _MIN_SPREADS = 2
 _MIN_NOISE_SDS = 5  # a site's mean is used if the larger mean is this many standard deviations of its noise
+_ROUNDING = 1e-9  # an exact mean of 0 is read with about this error, relative to the other sites' means
 _NOISE_TOLERANCE = 3  # in standard deviations
 # A long tail also lifts the overall mean above the typical size, but by less, or with a larger relative spread.
 _OVERALL_FACTOR = 20
@@ -77,6 +78,8 @@ def _list_measurements(design: Design) -> Iterator[tuple[str, Factor]]:
 def _has_two_sizes(sites: _SiteMeans, typical: float) -> bool:
     """Return whether the sites fall into two groups whose means have one sign, and differ eightfold."""
     is_known = np.isfinite(sites.means) & np.isfinite(sites.noise_sds)
+    largest = np.abs(sites.means[is_known]).max(initial=0.0)
+    is_known &= np.abs(sites.means) + sites.noise_sds > _ROUNDING * largest  # a site with only zeros has no unit
     means = sites.means[is_known]
     noise_sds = sites.noise_sds[is_known]
     for size in means[np.abs(means) > _MIN_NOISE_SDS * noise_sds]:  # try each as the smallest of the larger group

@@ -122,6 +122,12 @@ def test_an_outcome_with_another_unit_withholds_every_term(tmp_path, sites, opti
     assert {(term.estimate, term.withheld) for term in terms.values()} == {(None, OTHER_UNIT)}
 
 
+def test_an_input_that_is_0_at_one_site_has_one_unit(tmp_path):
+    *others, last = simulate()
+    settings = draft(tmp_path, [*others, convert(last, 0)], EXACT).settings
+    assert fit_draft(settings, tmp_path)[1]["creatinine"].withheld is None
+
+
 def test_an_outcome_whose_mean_is_near_0_at_one_site_has_one_unit(tmp_path):
     shifts = (0, 0.3, 0.4)
     tables = [
