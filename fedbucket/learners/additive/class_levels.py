@@ -9,12 +9,15 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.learners.additive.nodes import terms_of
 from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Total
+from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.encoding import Floats
 
 LEVEL = "level"
+LAST_LEVEL = "level.last"  # the tensor with the last completed level round's noise, and its classes' mean variance
 _ROUND_SHARES = (0.3, 0.7)  # the first round takes the long step, and the second the precise one
 # With q = Σp², a row's residuals have a squared norm of at most 1 + q, and its variances p(1 − p) of at most
 # (1 − q) / 4. These weights therefore keep the row's norm at most 1.
@@ -23,6 +26,7 @@ _VARIANCE_WEIGHT = math.sqrt(2)
 _DAMPING_SDS = 2.0  # added to each variance, which shortens the step of a class that hardly stands out of the noise
 _SMALLEST_VARIANCE = 1e-9  # prevents a division by 0
 _FACTOR_LIMITS = (0.2, 5.0)  # how far one round may rescale a class's odds
+_LARGEST_ERROR = 0.2  # relative to the rarer class's total
 
 
 def plan_class_levels(classes: int, share: float) -> tuple[SumRound, ...]:
@@ -55,4 +59,18 @@ def step_class_levels(state: State, total: Total) -> State:
     intercept = AdditiveState(state).intercept
     if len(intercept) == 1:  # the log-odds of the second of two classes
         shifts = np.diff(shifts)
-    return {"model.intercept": intercept + shifts}
+    mean_variance = variance_sums.mean() / _VARIANCE_WEIGHT
+    return {"model.intercept": intercept + shifts, LAST_LEVEL: np.array([total.noise_sd, mean_variance])}
+
+
+def hides_rarer_class(table: Table, state: State) -> bool:
+    """Return whether the noise hides the total of the rarer of two classes, on which every predicted risk depends."""
+    if len(table.classes) != 2 or LAST_LEVEL not in state:
+        return False
+    target = terms_of(table)[-1]
+    class_rows = AdditiveState(state).mass[target.nodes][:-1]  # the last node is for values that are not a class
+    noise_sd, variance = state[LAST_LEVEL]
+    # The variance is precise, but far below the class's rows if the predictions are sharp. The count is noisy.
+    rarer_rows = max(variance, class_rows.min())
+    # Both classes' residuals measure that total, so together they have the noise of one unweighted sum.
+    return bool(noise_sd > _LARGEST_ERROR * rarer_rows)

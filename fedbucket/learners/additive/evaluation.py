@@ -1,6 +1,7 @@
 """The additive model's quality on held-out rows, read from the sums of its evaluation rounds."""
 
-from fedbucket.learners.additive.amounts.amount_evaluation import warn_of_total
+from fedbucket.learners.additive.amounts.amount_evaluation import CANNOT_PREDICT, warn_of_total
+from fedbucket.learners.additive.class_levels import hides_rarer_class
 from fedbucket.learners.additive.learned_inputs import measure_missing_numbers, warn_of_hidden_ranges
 from fedbucket.learners.additive.methods import read_figures
 from fedbucket.learners.additive.model import AdditiveModel
@@ -28,6 +29,12 @@ _IMPRECISE_EVALUATION = Notice(
     "imprecise-evaluation",
     "The evaluation is too imprecise to tell this model from a constant, or from a good one.",
 )
+_TOO_FEW_EVENTS = Notice(
+    "miscalibrated",
+    CANNOT_PREDICT,
+    "The rarer class is so small that the noise hides its total.",
+    "Use more rows or a larger ε, or correct the model for one site with `fedbucket client personalize`.",
+)
 
 
 def read_evaluation(table: Table, state: State) -> Evaluation:
@@ -51,6 +58,8 @@ def list_notices(table: Table, state: State) -> list[Notice]:
         notices += warn_of_missing_numbers(measure_missing_numbers(model))
     if table.has_log_link:
         notices += warn_of_total(table, state, evaluation)
+    if hides_rarer_class(table, state):
+        notices.append(_TOO_FEW_EVENTS)
     if table.classes:
         notices += _check_calibration(table, state, evaluation)
         notices += _compare_with_constant(evaluation.metrics.get("auc"), constant_score=0.5)

@@ -21,7 +21,13 @@ from fedbucket.learners.additive.amounts.amount_evaluation import AmountEvaluati
 from fedbucket.learners.additive.amounts.amount_rounds import AmountRounds
 from fedbucket.learners.additive.amounts.magnitudes import MAGNITUDES, count_magnitudes
 from fedbucket.learners.additive.basis import blocks_of
-from fedbucket.learners.additive.class_levels import LEVEL, plan_class_levels, step_class_levels, sum_class_levels
+from fedbucket.learners.additive.class_levels import (
+    LAST_LEVEL,
+    LEVEL,
+    plan_class_levels,
+    step_class_levels,
+    sum_class_levels,
+)
 from fedbucket.learners.additive.defaults import check_feature_count, choose_waves, divide_budget
 from fedbucket.learners.additive.evaluation_sums import EvaluationSums
 from fedbucket.learners.additive.exact_newton import ExactNewton
@@ -143,6 +149,8 @@ class AdditiveLearner(SumLearner):
             state |= self._sites.initial_state()
         if self._amounts:
             state |= self._amounts.initial_state()
+        elif self._budget.level:
+            state[LAST_LEVEL] = np.zeros(2)
         return state | self._start_fit(state, marginals=None)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:

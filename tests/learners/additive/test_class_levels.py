@@ -48,6 +48,14 @@ def test_a_rare_class_is_predicted_as_often_as_it_occurs(tmp_path, cuts):
     assert errors.mean(axis=0).max() < 0.12
 
 
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("cuts", "refusals"), [([0.985], {3, 4}), ([0.015], {3, 4}), ([0.7], {0}), ([0.5, 0.9], {0})])
+def test_two_classes_are_not_predicted_if_the_noise_hides_the_rarer_total(tmp_path, cuts, refusals):
+    settings, _ = draft(tmp_path, cuts, count=600)
+    files = [TableModelFile(settings.table, run_draft(settings, tmp_path, seed), privacy="") for seed in range(4)]
+    assert sum("cannot predict" in str(load_additive(file, "it").notices) for file in files) in refusals
+
+
 @pytest.mark.parametrize("classes", [2, 3, 7])
 def test_a_row_adds_a_vector_of_norm_at_most_one(classes):
     probabilities = np.vstack([np.random.default_rng(0).dirichlet([0.3] * classes, 2000), np.eye(classes)])
