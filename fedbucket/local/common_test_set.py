@@ -13,6 +13,7 @@ from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.checks.flaws import refuse_flaws
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.formats.sources import Source, with_fixed_codes
 from fedbucket.tables.formats.workbooks import STATISTICAL
@@ -46,6 +47,7 @@ def require_readable_test_set(federation: FederationFolder, run: RunFolder, tabl
         return
     try:
         fitness = assess(source, table.model_copy(update={"person": None}))  # a test file needs no person column
+        refuse_flaws(flaw.replace("client.toml", "local.toml") for flaw in fitness.flaws)
     except TaskError as error:
         raise TaskError(escape_invisible(f"{where}, test: {error}")) from error
     if not fitness.problems:

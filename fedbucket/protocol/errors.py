@@ -202,6 +202,10 @@ class LimitExceeded(TaskError):
     """A table exceeds a size limit. Format detection does not retry after this error, because no format would help."""
 
 
+class UnclearSheet(TaskError):
+    """The names and headers of a workbook's sheets do not settle which of them hold the table."""
+
+
 class ScratchError(LimitExceeded):
     """The folder for a large table's blocks is full or unusable."""
 

@@ -105,7 +105,7 @@ def test_per_site_count_starts_from_a_masked_draft(tmp_path):
 
 def test_shared_category_is_not_taken_for_a_person_id(cli):
     """The name "account" suggests an identifier of persons, but every site has the same four values."""
-    frames = {name: patients().assign(account=["none", "low", "high", "debt"] * 100) for name in "abcd"}
+    frames = {name: patients(ord(name)).assign(account=["none", "low", "high", "debt"] * 100) for name in "abcd"}
     cli(f"new study --target died {write(**frames)}")
     table = read_federation(Path(FEDERATION_FILE)).table
     assert table.person is None

@@ -38,6 +38,8 @@ def write_predictions(
 ) -> InputCheck:
     """Write one CSV row per row of the table at `path`, and return the counts of its unusable cells.
 
+    A line without any readable input, such as a note, keeps its row, and gets no prediction.
+
     Args:
         keep: columns of the table to copy in front of the predictions.
         is_one_site: whether the user has named the site of all rows. Otherwise a column of the table may name them.
@@ -58,14 +60,16 @@ def write_predictions(
     writer = csv.writer(_LineFeedStream(out))
     check = model.start_input_check()
     writer.writerow(escape_formulas([*keep, *names]))
-    for outputs, kept_columns in _score_blocks(model, path, keep, check, is_one_site):
+    for outputs, inputs, kept_columns in _score_blocks(model, path, keep, check, is_one_site):
         columns = [escape_formulas(kept_columns[name]) for name in keep]
-        if model.classes:
-            columns.append(escape_formulas(model.decide(outputs)))
         if model.table.encoder:  # a row that could not be embedded gets empty cells instead of "nan"
-            output_cells = np.where(np.isnan(outputs), "", outputs.astype(object))
+            is_blank = np.isnan(outputs).any(axis=1)
         else:
-            output_cells = outputs
+            is_blank = check.find_blank_rows(inputs)
+        if model.classes:
+            columns.append(escape_formulas(np.where(is_blank, "", model.decide(outputs))))
+        output_cells = outputs.astype(object)
+        output_cells[is_blank] = ""
         columns += output_cells.T.tolist()
         if model.table.made_up:
             columns.append([True] * len(outputs))
@@ -75,14 +79,14 @@ def write_predictions(
 
 def _score_blocks(
     model: TableModel, path: str | Path, keep: Sequence[str], check: InputCheck, is_one_site: bool
-) -> Iterator[tuple[Floats, Block]]:
-    """Yield each block's outputs, shape (n, classes) or (n, 1), with at least the columns `keep` as written."""
+) -> Iterator[tuple[Floats, Block, Block]]:
+    """Yield each block's outputs, shape (n, classes) or (n, 1), its inputs, and the columns `keep` as written."""
     site_column = find_file_column(path, model.table, model.sites)
     verbatim = list(dict.fromkeys([*keep, site_column])) if site_column else keep
     for block, written in read_blocks_to_score(path, model.table, verbatim):
         if site_column and not is_one_site:
-            yield model.score_by_site(block, check, site_column, written[site_column]), written
+            yield model.score_by_site(block, check, site_column, written[site_column]), block, written
             continue
         if site_column and {find_client(cell, model.sites) for cell in set(written[site_column])} - {None, model.site}:
             check.add_overruled_sites(site_column, model.site or "the average site")
-        yield model.score_block(block, check), written
+        yield model.score_block(block, check), block, written

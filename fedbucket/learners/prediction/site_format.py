@@ -4,14 +4,16 @@ The `[file]` section of a client.toml declares the format of the site's file, su
 missing-value codes. Schemas of version 1 ignore that section.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, SettingsError
 from fedbucket.protocol.settings import ClientSettings, Table, read_client, read_toml
+from fedbucket.tables.checks.flaws import list_flaws, refuse_flaws
 from fedbucket.tables.checks.misreading import list_unsupported_dates
 from fedbucket.tables.detect.detection import detect
 from fedbucket.tables.detect.file_section import column_heading, format_declaration, toml_value
+from fedbucket.tables.detect.file_summary import list_omissions
 from fedbucket.tables.formats.sources import Source
 
 
@@ -50,27 +52,42 @@ def list_unapplied(
     return [f"[file] of {path} is not applied: pass it as --client if the rows have the format that it declares"]
 
 
-def complete_declaration(source: Source, table: Table) -> tuple[Source, str | None]:
+def complete_declaration(
+    source: Source, table: Table, sheets: Sequence[str] = (), skip_rows: Sequence[str] = ()
+) -> tuple[Source, str | None]:
     """Detect the parts of a file's format that its `[file]` section does not declare.
 
-    Returns the source with the completed declaration, and a note for the user. The note is None if nothing was added.
+    Returns the source with the completed declaration, and a note for the user on what was detected or is not read.
+
+    Args:
+        sheets: the sheets that the user has named, in place of any declared ones.
+        skip_rows: further labels of lines to skip.
 
     Raises:
-        FedbucketError: an input's format is ambiguous, as with the date 01/02/2020, or is not supported.
+        FedbucketError: an input's format is ambiguous, as with the date 01/02/2020, or is not supported. Or the file
+            has a broken line or a flaw.
     """
     if table.version == 1:  # the older reading rules, which ignore a declared format
+        if sheets or skip_rows:
+            raise FedbucketError("a model of a study with `table.version = 1` reads no sheet, and skips no line")
         return source, None
-    problem = next(list_unsupported_dates(table, source.declared), None)
+    # A broken line is still a record. Without it, each later prediction would stand beside another record.
+    declared = source.declared.with_choices(sheets, skip_rows).model_copy(update={"skip_malformed": False})
+    problem = next(list_unsupported_dates(table, declared), None)
     if problem:
         raise FedbucketError(f"{source}: {problem}")
-    detection = detect(source, table)
+    detection = detect(Source.of(source, declared), table, only=table.inputs)
+    if sheets and not detection.layout.workbooks:
+        raise FedbucketError(f"{source}: expected a workbook with the sheet {sheets[0]!r}, got another kind of file")
+    if detection.layout.split_header and not detection.survey.values.keys() >= table.features.keys():
+        raise FedbucketError(detection.layout.split_header)
+    refuse_flaws(list_flaws(detection, table.inputs))
     for name, (reason, setting, guess) in detection.ambiguous.items():
-        if name != table.target:  # a prediction does not depend on the target
-            raise FedbucketError(
-                f"{source}: {name!r} {reason}: pass --client with a client.toml that declares "
-                f"`{setting} = {toml_value(guess)}` (or the alternative, if that is wrong) in {column_heading(name)}"
-            )
-    note = None
+        raise FedbucketError(
+            f"{source}: {name!r} {reason}: pass --client with a client.toml that declares "
+            f"`{setting} = {toml_value(guess)}` (or the alternative, if that is wrong) in {column_heading(name)}"
+        )
+    notes = list_omissions(detection, Path(source).name)
     if detection.is_needed:
-        note = f"detected how the table is written:\n{format_declaration(detection.declared)}"
-    return detection.source, note
+        notes.append(f"detected how the table is written:\n{format_declaration(detection.declared)}")
+    return detection.source, "\n".join(notes) or None

@@ -6,7 +6,8 @@ An *agreed* name, unit or level (a category's value) is the one in the study's s
 import codecs
 import io
 import json
-from typing import Annotated, Any, Literal
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator
 
@@ -20,6 +21,7 @@ OLDEST_READING = 2
 NEWEST_READING = 3
 """The `reading_version` of everything new."""
 _TOP_CODE_READING = 3
+_OFFICE_READING = 3
 # Settings of 0.12.0's `[file]`, each with the one value that selected no retired reading. That value has no effect.
 _FORMER_SETTINGS = {"labelled_numbers": True, "filler_labels": False, "reading_version": OLDEST_READING}
 
@@ -58,8 +60,13 @@ class FileFormat(Document):
     row_names: bool = False
     """Whether each row starts with a cell that the header does not name, as R's `write.table` writes it."""
     skip_malformed: bool = False
-    """Leave out lines that are not a row of the table, such as a footer, instead of refusing the file."""
-    sheet: Text | None = None
+    """Leave out all broken lines, instead of refusing the file."""
+    footer: bool = Field(default=False, exclude_if=lambda has_footer: not has_footer)
+    """Whether a text file may end with a few lines of a single cell."""
+    skip_rows: tuple[Text, ...] = Field((), exclude_if=lambda labels: not labels)
+    """Labels such as "Total". A line whose first filled cell is one of them is no row."""
+    sheet: Text | Annotated[tuple[Text, ...], Field(min_length=1)] | None = None
+    """The sheet of a workbook, or several whose rows are read one after the other."""
     value_labels: bool = True
     """Whether SPSS and Stata codes are read as their labels."""
     fixed_codes: bool = Field(default=False, exclude_if=lambda are_fixed: not are_fixed)
@@ -96,6 +103,35 @@ class FileFormat(Document):
             raise ValueError("expected a mark that differs from the decimal mark")
         return mark
 
+    @field_validator("sheet")
+    @classmethod
+    def _check_sheets(cls, sheet: str | tuple[str, ...] | None) -> str | tuple[str, ...] | None:
+        if not isinstance(sheet, tuple):
+            return sheet
+        if len(set(sheet)) < len(sheet):
+            raise ValueError("expected each sheet once, because its rows would count twice")
+        return sheet[0] if len(sheet) == 1 else sheet
+
+    @property
+    def sheets(self) -> tuple[str, ...]:
+        """The declared sheets; empty for the default one."""
+        if isinstance(self.sheet, str):
+            return (self.sheet,)
+        return self.sheet or ()
+
+    def with_sheets(self, names: Sequence[str]) -> Self:
+        """Return the declaration with these sheets, or without any if there are none."""
+        distinct = tuple(dict.fromkeys(names))
+        sheet = distinct[0] if len(distinct) == 1 else distinct
+        return self.model_copy(update={"sheet": sheet or None})
+
+    def with_choices(self, sheets: Sequence[str] = (), skip_rows: Sequence[str] = ()) -> Self:
+        """Return the declaration with the user's sheets instead of its own, if any, and with more lines to skip."""
+        declared = self.with_sheets(sheets) if sheets else self
+        if not skip_rows:
+            return declared
+        return declared.model_copy(update={"skip_rows": tuple(dict.fromkeys([*self.skip_rows, *skip_rows]))})
+
     @property
     def reads_by_label(self) -> bool:
         """Whether a labelled cell gets its number from its label alone."""
@@ -105,6 +141,21 @@ class FileFormat(Document):
     def reads_top_codes(self) -> bool:
         """Whether a text such as "90 or older" counts as its limit."""
         return self.reading_version >= _TOP_CODE_READING
+
+    @property
+    def skips_hidden_sheets(self) -> bool:
+        """Whether the default sheet is the first visible one, instead of the first."""
+        return self.reading_version >= _OFFICE_READING
+
+    @property
+    def skips_repeated_headers(self) -> bool:
+        """Whether a line that equals the header is no row."""
+        return self.reading_version >= _OFFICE_READING
+
+    @property
+    def reads_all_date_formats(self) -> bool:
+        """Whether each date format of SPSS, Stata and SAS gives dates, and not only those that pyreadstat knows."""
+        return self.reading_version >= _OFFICE_READING
 
     def column(self, name: str) -> FileColumn:
         """Return the declaration of an agreed column, or the defaults."""

@@ -7,7 +7,13 @@ from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.coding_doubts import describe_placeholders
-from fedbucket.tables.checks.typical_sizes import find_other_unit, format_size, propose_typical_sizes
+from fedbucket.tables.checks.typical_sizes import (
+    PERCENT_HINT,
+    find_other_unit,
+    format_size,
+    may_be_fraction,
+    propose_typical_sizes,
+)
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few
@@ -24,13 +30,17 @@ def add_typical_sizes(proposal: SchemaProposal, checked: Sequence[Checked]) -> S
 def require_same_units(table: Table, checked: Mapping[str, Checked]) -> None:
     """Raise RequestError if a column seems to have another unit at some site, given each site's counts."""
     findings = []
+    may_be_percent = False
     for name in table.columns:
         profiles = {client: site.profiles[name] for client, site in checked.items() if name in site.profiles}
-        sizes = [f"{format_size(size)} in {place}" for place, size in find_other_unit(name, table, profiles).items()]
+        differing = find_other_unit(name, table, profiles)
+        may_be_percent |= any(map(may_be_fraction, differing.values()))
+        sizes = [f"{format_size(size)} in {place}" for place, size in differing.items()]
         if sizes:
             findings.append(f"{name!r} is typically about {', but '.join(sizes)}")
     if findings:
         remedy = "If the units differ, convert the file. If they are the same, confirm each column with this option"
+        remedy = f"{PERCENT_HINT}. {remedy}" if may_be_percent else remedy
         raise RequestError("same_units", f"is missing: {'; '.join(findings)}. {remedy}")
 
 

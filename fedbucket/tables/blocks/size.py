@@ -7,7 +7,7 @@ from pathlib import Path
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.formats import limits
 from fedbucket.tables.formats.delimited import open_bytes
-from fedbucket.tables.formats.sources import declaration_of, detect_kind, list_shards, open_file
+from fedbucket.tables.formats.sources import Part, declaration_of, detect_kind, list_parts
 
 _MIN_VALUES_PER_ROW = 8  # a row's weight, person and hashes take about as much memory as this many values
 _CHUNK_BYTES = 2**22
@@ -42,12 +42,13 @@ def count_rows(source: str | Path) -> int:
 
 
 def _count_in_pieces(source: str | Path) -> Iterator[int]:
-    for shard in list_shards(Path(source)):  # a table is one file, or a folder of files
-        yield from _count_shard(shard, declaration_of(source))
+    for part in list_parts(source):
+        yield from _count_shard(part, declaration_of(source))
 
 
-def _count_shard(shard: Path, file_format: FileFormat) -> Iterator[int]:
+def _count_shard(part: Part, file_format: FileFormat) -> Iterator[int]:
     """Yield a file's number of rows or lines piece by piece, so that the caller can stop early."""
+    shard = part.file
     kind = detect_kind(shard)
     if kind == "text":
         with open_bytes(shard) as file:
@@ -56,7 +57,7 @@ def _count_shard(shard: Path, file_format: FileFormat) -> Iterator[int]:
                 carriage_returns = chunk.count(b"\r") if b"\r" in chunk else 0  # searching is faster than counting
                 yield max(line_feeds, carriage_returns)  # lines end in LF, CR or CRLF; a sum would count CRLF twice
         return
-    table = open_file(shard, file_format)  # refuses a damaged file, or a missing library
+    table = part.open(file_format)  # refuses a damaged file, or a missing library
     if kind == "parquet":
         from pyarrow import parquet
 

@@ -19,7 +19,10 @@ from fedbucket.wording import format_compact
 _MIN_PROPOSED_ROWS = 100
 _MIN_NONZERO_ROWS = 10
 OTHER_UNIT_FACTOR = 8
+_SKEWED_FACTOR = 30  # for rows with some values of the typical size, which may be a subgroup of a skewed column
 OTHER_SIZE = "is typically about"  # follows a column's name in the warning about its size
+PERCENT_HINT = "The percent format is a possible cause: 45% is read as 0.45 from a workbook, and as 45 from text"
+_LARGEST_FRACTION = 2.0  # 200 %
 
 
 def propose_typical_sizes(table: Table, sites: Sequence[Checked]) -> dict[str, float]:
@@ -84,6 +87,22 @@ def find_other_unit(name: str, table: Table, profiles: Mapping[str, NumberProfil
         if typical is not None and _differs_eightfold(size, typical):
             return {site: size, "the study": typical}
     return {}
+
+
+def may_be_fraction(size: float) -> bool:
+    """Return whether a column of this size may hold the percent cells of a workbook."""
+    return size <= _LARGEST_FRACTION
+
+
+def find_smaller_size(name: str, table: Table, profile: NumberProfile) -> float | None:
+    """Return the size of a column to score if it is far below the typical one, as in a larger unit of measurement."""
+    typical = table.typical_sizes.get(name)
+    size = measure_size([profile], _MIN_NONZERO_ROWS)
+    if typical is None or size is None or getattr(table.columns[name], "same_unit", False):
+        return None
+    reaches_typical = max(map(abs, profile.extremes.keys() - profile.find_placeholders())) >= typical
+    factor = _SKEWED_FACTOR if reaches_typical else OTHER_UNIT_FACTOR
+    return size if size <= typical / factor else None
 
 
 def format_size(size: float) -> str:

@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, FileFormat, Table
 from fedbucket.tables.detect.label_headers import declare_labelled_names
-from fedbucket.tables.detect.layout import detect_header, survey_rows
+from fedbucket.tables.detect.layout import Layout, detect_layout, skip_asides, survey_rows
 from fedbucket.tables.detect.missing_codes import find_missing_codes
+from fedbucket.tables.detect.sheet_choice import Sought
 from fedbucket.tables.detect.survey import Survey
 from fedbucket.tables.formats.normalising import decimal_evidence, level_key, parse_day, parse_number
 from fedbucket.tables.formats.raw import thousands_mark
@@ -44,6 +45,7 @@ class Detection:
 
     Attributes:
         source: the file, with the proposed declaration.
+        layout: its files and sheets.
         is_needed: whether the proposed declaration must replace the given one, which misreads or refuses some cells.
             It stays False for a setting that changes no value, such as a decimal comma if no cell is ambiguous.
         ambiguous: the columns that can be read in two ways.
@@ -54,6 +56,7 @@ class Detection:
 
     source: Source
     survey: Survey
+    layout: Layout
     is_needed: bool = False
     ambiguous: dict[str, Ambiguity] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
@@ -85,6 +88,7 @@ def detect(
     files: int = 1,
     *,
     undetected: Collection[str] = (),
+    only: Collection[str] | None = None,
 ) -> Detection:
     """Return how a file seems to be written; raises TaskError if it is malformed.
 
@@ -94,22 +98,26 @@ def detect(
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it counts.
         files: the number of files among which the sample of a large data set is divided.
         undetected: the agreed date columns whose format is not examined.
+        only: the agreed columns that the file must have; None for all.
     """
-    agreed = list(table.columns) if table else []
+    agreed = [name for name in table.columns if only is None or name in only] if table else []
 
     def select(candidate: Source) -> list[str]:
         """Return the columns to examine: those that occur exactly once under a candidate declaration."""
         names = read_names(candidate)
-        positions = locate_columns(names, agreed or names, candidate.declared)
+        positions = locate_columns(names, agreed if table else names, candidate.declared)
         return [name for name, matches in positions.items() if len(matches) == 1]
 
-    proposed = detect_header(source, agreed)
+    layout = detect_layout(source, Sought.among(_list_headings(source.declared, table, only)))
+    proposed = layout.source
     if table is not None:
         with suppress(TaskError):  # the survey corrects the layout, or reports it
             proposed = declare_labelled_names(proposed, table)
     if survey is None or proposed.declared.model_dump() != source.declared.model_dump():
         proposed, survey = survey_rows(proposed, select, files)
-    detection = Detection(proposed, survey, least_cells=least_cells)
+    if table is None:  # only a survey of all columns tells a note from a record
+        proposed, survey = skip_asides(proposed, survey, select, files)
+    detection = Detection(proposed, survey, layout, least_cells=least_cells)
     detection.is_needed = proposed.declared.model_dump() != source.declared.model_dump()
     if table is None:
         numeric_columns = [name for name in survey.values if survey.holds_numbers(name, share=0.5)]
@@ -125,6 +133,15 @@ def detect(
     for name in numeric_columns:
         _note_missing_codes(detection, name, table.columns[name].missing_codes if table else ())
     return detection
+
+
+def _list_headings(declared: FileFormat, table: Table | None, only: Collection[str] | None) -> list[str]:
+    """Return the headings that a study's columns may have in a file: their names there, and their labels."""
+    if table is None:
+        return []
+    names = [name for name in table.read_columns if only is None or name in only]
+    labels = [table.columns[name].label for name in names if name in table.columns]
+    return [*(declared.column(name).name or name for name in names), *filter(None, labels)]
 
 
 def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:

@@ -16,6 +16,7 @@ from numpy.random import Generator, default_rng  # noqa: TID251 - seeded, so tha
 
 from fedbucket.tables.blocks.size import is_large
 from fedbucket.tables.detect.missing_codes import list_runs_of_nines
+from fedbucket.tables.detect.row_audit import RowAudit
 from fedbucket.tables.formats.normalising import is_missing, parse_number
 from fedbucket.tables.formats.raw import RawColumn, Skipped, typed_text
 from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
@@ -47,6 +48,7 @@ class Survey:
         nines: by sampled column, its texts such as "9999". A sample could miss such a code for a missing value.
         label_codes: by column of an SPSS or Stata file, the code of each value label that occurs.
         with_fillers: the columns of such a file whose points stay apart only with `fixed_codes`.
+        audit: the rows of each file or sheet, and its lines that are no records.
     """
 
     values: dict[str, Counter[str]]
@@ -62,6 +64,7 @@ class Survey:
     nines: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
     label_codes: dict[str, dict[str, str]] = field(default_factory=dict, kw_only=True)
     with_fillers: set[str] = field(default_factory=set, kw_only=True)
+    audit: RowAudit = field(default_factory=RowAudit, kw_only=True, compare=False)
     _rates: dict[str, float] = field(default_factory=dict)  # each column's sampling rate, for a large table
     _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
     _present: dict[str, Counter[str]] = field(default_factory=dict)  # caches the results of `present`
@@ -70,6 +73,7 @@ class Survey:
         """Count the next rows of the surveyed columns."""
         for name in self.values:
             self.add(name, block.columns[name])
+        self.audit.add_block(block, list(self.values))
         first_name = next(iter(self.values))
         self.rows += len(block.columns[first_name])  # all columns have the same length
         self.separator = block.separator

@@ -3,7 +3,8 @@
 A *typed* file, such as Parquet or a workbook, stores numbers and dates as such, and not as text.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from datetime import date, timedelta
 from importlib.util import find_spec
@@ -75,6 +76,10 @@ class RawColumn:
         """
         return np.full(len(self), np.nan), np.arange(len(self))
 
+    def is_in(self, texts: Set[str]) -> NDArray[np.bool_]:
+        """Return which cells are written exactly as one of `texts`."""
+        return np.fromiter(map(texts.__contains__, self._cells), np.bool_, len(self))
+
     def has_empty(self) -> bool:
         """Return whether a cell is empty."""
         return "" in self._cells
@@ -94,6 +99,11 @@ class TypedCells(RawColumn):
     def __init__(self, values: Sequence[Any]) -> None:
         super().__init__([typed_text(value) for value in values])
         self._values = values
+
+    def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
+        numbers = np.array([value if type(value) is float else np.nan for value in self._values], np.float64)
+        is_plain = np.isfinite(numbers)
+        return np.where(is_plain, numbers, np.nan), np.flatnonzero(~is_plain)
 
     def durations(self) -> NDArray[np.float64] | None:
         days = np.array([count_days(value) for value in self._values], np.float64)
@@ -116,6 +126,18 @@ class Skipped(NamedTuple):
     cells: int
 
 
+class Line(NamedTuple):
+    """All cells of one row, with its line in a text file or its row in a sheet, counted from 1."""
+
+    number: int
+    cells: Sequence[str]
+
+    @property
+    def filled(self) -> list[str]:
+        """The cells that hold more than white space."""
+        return [cell.strip() for cell in self.cells if cell.strip()]
+
+
 @dataclass(frozen=True)
 class RawTable:
     """An open file.
@@ -125,12 +147,17 @@ class RawTable:
         read: yields blocks of the columns at the given positions, and reports the share of the file it has read.
         separator: the character between the cells of a text file; empty for other formats.
         skipped: the malformed lines that `read` has left out.
+        other_lines: how many lines `read` has left out because they are no rows, by their `LineKind`.
+        find_line: returns a whole row of the block that `read` has yielded last, given its index in that block. It
+            is None for a format that stores columns instead of lines.
     """
 
     names: list[str]
     read: Callable[[Sequence[int], Advance], Iterator[list[RawColumn]]]
     separator: str = ""
     skipped: list[Skipped] = field(default_factory=list)
+    other_lines: Counter[str] = field(default_factory=Counter)
+    find_line: Callable[[int], Line] | None = None
 
 
 def require_library(path: Path, library: str, extra: str) -> None:

@@ -2,6 +2,8 @@
 
 The workbook library allocates the whole rectangle up to the last filled row and column, and aborts the process if it
 cannot. So the XML is first streamed here. Whatever is malformed is left for that library to report.
+
+The same pass finds a sheet's `SheetMarks`, which the library does not report.
 """
 
 import posixpath
@@ -14,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 from string import ascii_uppercase
-from typing import IO
+from typing import IO, NamedTuple
 from xml.parsers import expat
 
 from fedbucket.protocol.errors import LimitExceeded
@@ -25,9 +27,33 @@ _CELL_NAME = re.compile(r"([A-Za-z]{1,7})([0-9]{1,10})")
 _CELL_TAG = re.compile(rb"c(?<=[<:]c)[\s>/]")
 _USUAL_COLUMN = re.compile(rb'<c r="([A-Z]{1,3})[0-9]{1,7}"')
 _USUAL_ROW = re.compile(rb'<c r="[A-Z]{1,3}([0-9]{1,7})"')
+_FORMULA_OR_HIDDEN_ROW = re.compile(rb"""<(?:\w+:)?(?:f[\s>/]|row\s[^>]*hidden=["'](?:1|true))""")
+_TRUE = ("1", "true")
 _CHUNK_BYTES = 2**20
 _MALFORMED = (expat.ExpatError, zipfile.BadZipFile, zlib.error, EOFError, LookupError, RuntimeError, ValueError)
 _Attributes = dict[str, str]
+
+
+class Area(NamedTuple):
+    """A rectangle of cells. Rows and columns count from 0."""
+
+    rows: range
+    columns: range
+
+
+@dataclass
+class SheetMarks:
+    """What a sheet's values do not show. Rows and columns count from 0.
+
+    Attributes:
+        formulas: the cells with a formula whose result is stored as a number, or not at all, as (row, column).
+        is_uncalculated: whether the workbook asks to be calculated on opening, as one that a script has written does.
+    """
+
+    hidden_rows: list[range] = field(default_factory=list)
+    merged: list[Area] = field(default_factory=list)
+    formulas: list[tuple[int, int]] = field(default_factory=list)
+    is_uncalculated: bool = False
 
 
 @dataclass
@@ -85,11 +111,15 @@ class _ExcelScan:
 
     def __init__(self, sheet: str) -> None:
         self.extent = _Extent(sheet)
+        self.marks = SheetMarks()
+        self._cell_type = ""
+        self._is_in_data = True
         self._row = 0
         self._column = 0
 
     def visit(self, tag: str, attributes: _Attributes) -> None:
         if tag == "c":
+            self._cell_type = attributes.get("t", "n")
             position = _CELL_NAME.fullmatch(attributes.get("r", ""))
             if position:
                 self._column = _parse_column(position[1])
@@ -98,9 +128,15 @@ class _ExcelScan:
                 self._column += 1
         elif tag in ("v", "is"):  # a value or an inline string; a cell that is only formatted has neither
             self.extent.add(self._row, self._column)
+        elif tag == "f" and self._cell_type == "n" and self._is_in_data:
+            self.marks.formulas.append((self._row - 1, self._column - 1))
         elif tag == "row":
             self._row = int(attributes.get("r", self._row + 1))
             self._column = 0
+            if attributes.get("hidden") in _TRUE:
+                self.marks.hidden_rows.append(range(self._row - 1, self._row))
+        elif tag == "extLst":  # its rules for validation and formatting have formulas too
+            self._is_in_data = False
 
 
 class _OpenDocumentScan:
@@ -108,6 +144,8 @@ class _OpenDocumentScan:
 
     def __init__(self) -> None:
         self.extents: list[_Extent] = []
+        self.marks: dict[str, SheetMarks] = {}
+        self._marks = SheetMarks()
         self._row = 0
         self._column = 0
         self._height = 1
@@ -115,14 +153,18 @@ class _OpenDocumentScan:
     def visit(self, tag: str, attributes: _Attributes) -> None:
         if tag == "table":
             self.extents.append(_Extent(attributes.get("table:name", "")))
+            self._marks = self.marks.setdefault(self.extents[-1].sheet, SheetMarks())
             self._row = 0
         elif tag == "table-row":
             self._height = max(1, int(attributes.get("table:number-rows-repeated", 1)))
             self._row += self._height
             self._column = 0
+            if attributes.get("table:visibility", "visible") != "visible":
+                self._marks.hidden_rows.append(range(self._row - self._height, self._row))
         elif tag in ("table-cell", "covered-table-cell") and self.extents:
             first_column = self._column + 1
             self._column += int(attributes.get("table:number-columns-repeated", 1))
+            self._mark_merge(self._row - self._height, first_column - 1, attributes)
             extent = self.extents[-1]
             if "office:value-type" in attributes:
                 extent.add(self._row, self._column, self._height)
@@ -130,40 +172,49 @@ class _OpenDocumentScan:
                 extent.columns.update(repeats)
                 extent.num_cells += len(repeats) * self._height
 
+    def _mark_merge(self, row: int, column: int, attributes: _Attributes) -> None:
+        height = int(attributes.get("table:number-rows-spanned", 1))
+        width = int(attributes.get("table:number-columns-spanned", 1))
+        if height * width > 1:
+            self._marks.merged.append(Area(range(row, row + height), range(column, column + width)))
 
-def check_open_document(path: Path, archive: zipfile.ZipFile) -> None:
-    """Check every sheet of an OpenDocument workbook, since opening it reads them all; raises LimitExceeded."""
+
+def check_open_document(path: Path, archive: zipfile.ZipFile) -> dict[str, SheetMarks]:
+    """Check every sheet of an OpenDocument workbook, since opening it reads them all; raises LimitExceeded.
+
+    Returns the marks by sheet, and none for another format.
+    """
     scan = _OpenDocumentScan()
     _stream(archive, "content.xml", scan.visit)
     for extent in scan.extents:
         extent.check(path)
+    return scan.marks
 
 
-def check_excel_sheet(path: Path, sheet: str) -> None:
-    """Check one sheet of an .xlsx workbook; raises LimitExceeded. Other formats pass."""
+def check_excel_sheet(path: Path, sheet: str, *, with_marks: bool = False) -> SheetMarks:
+    """Check one sheet of an .xlsx workbook; raises LimitExceeded. Other formats pass.
+
+    Args:
+        with_marks: whether the returned marks must list the formulas and hidden rows, which takes longer.
+    """
     if not zipfile.is_zipfile(path):
-        return
+        return SheetMarks()
     scan = _ExcelScan(sheet)
     with zipfile.ZipFile(path) as archive:
         member = _find_sheet_member(archive, sheet)
         with suppress(*_MALFORMED), archive.open(member) as file:
-            if _is_plainly_compact(file):
-                return
+            if _is_plainly_compact(file, without_marks=with_marks):
+                return SheetMarks()
         _stream(archive, member, scan.visit)
+        scan.marks.is_uncalculated = _is_uncalculated(archive)
     scan.extent.check(path)
+    return scan.marks
 
 
 def check_loaded_sheet(path: Path, sheet: str, rows: Sequence[Sequence[object]]) -> None:
     """Check a sheet of a binary workbook, which has no XML to measure before it is loaded; raises LimitExceeded."""
     if sum(map(len, rows)) > MAX_BLANK_CELLS:
         _measure_rows(sheet, rows).check(path)
-
-
-def count_table_cells(rows: Sequence[Sequence[object]]) -> int:
-    """Return the number of a sheet's cells, without its wholly empty rows and columns."""
-    height = sum(map(_has_value, rows))
-    width = sum(map(_has_value, zip(*rows, strict=True)))
-    return height * width
 
 
 def _has_value(cells: Sequence[object]) -> bool:
@@ -181,8 +232,12 @@ def _measure_rows(sheet: str, rows: Sequence[Sequence[object]]) -> _Extent:
     return extent
 
 
-def _is_plainly_compact(file: IO[bytes]) -> bool:
-    """Return whether a sheet in Excel's usual spelling is within the limits. This is far faster than parsing it."""
+def _is_plainly_compact(file: IO[bytes], *, without_marks: bool) -> bool:
+    """Return whether a sheet in Excel's usual spelling is within the limits. This is far faster than parsing it.
+
+    Args:
+        without_marks: also require that the sheet has no formula and no hidden row.
+    """
     height = 0
     num_values = 0
     letters: set[bytes] = set()
@@ -192,6 +247,8 @@ def _is_plainly_compact(file: IO[bytes]) -> bool:
         text += tag_end
         columns = _USUAL_COLUMN.findall(text)
         if len(rest) > _CHUNK_BYTES or len(columns) != len(_CELL_TAG.findall(text)):
+            return False
+        if without_marks and _FORMULA_OR_HIDDEN_ROW.search(text):
             return False
         letters.update(columns)
         rows = map(int, set(_USUAL_ROW.findall(text)))
@@ -218,6 +275,17 @@ def _find_sheet_member(archive: zipfile.ZipFile, sheet: str) -> str:
         return ""
     target = targets.get(link_ids[0], "").removeprefix("xl/")
     return posixpath.normpath(posixpath.join("/xl", target)).lstrip("/")
+
+
+def _is_uncalculated(archive: zipfile.ZipFile) -> bool:
+    requests = []
+
+    def visit(tag: str, attributes: _Attributes) -> None:
+        if tag == "calcPr":
+            requests.append(attributes.get("fullCalcOnLoad") in _TRUE)
+
+    _stream(archive, "xl/workbook.xml", visit)
+    return any(requests)
 
 
 def _stream(archive: zipfile.ZipFile, member: str, visit: Callable[[str, _Attributes], None]) -> None:

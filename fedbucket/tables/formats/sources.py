@@ -93,11 +93,34 @@ def with_fixed_codes(source: str | Path) -> Source:
     return Source.of(source, declaration_of(source).model_copy(update={"fixed_codes": True}))
 
 
+class Part(NamedTuple):
+    """A shard, or one declared sheet of it. Each part has a header of its own."""
+
+    file: Path
+    sheet: str | None = None
+
+    def __str__(self) -> str:
+        return str(self.file) if self.sheet is None else f"{self.file}, sheet {self.sheet!r}"
+
+    def open(self, declared: FileFormat, *, skip_empty: bool = False) -> RawTable:
+        """Open the part; raises TaskError."""
+        return open_file(self.file, declared.model_copy(update={"sheet": self.sheet}), skip_empty=skip_empty)
+
+
+class Origin(NamedTuple):
+    """Where a block is read from. `positions` has the place in the header of each requested column that is in it."""
+
+    part: Part
+    table: RawTable
+    positions: dict[str, int]
+
+
 class RawBlock(NamedTuple):
     """Consecutive rows: the columns by requested name, and the separator of their file."""
 
     columns: dict[str, RawColumn]
     separator: str
+    origin: Origin | None = None
 
 
 def list_shards(path: Path) -> list[Path]:
@@ -114,6 +137,32 @@ def list_shards(path: Path) -> list[Path]:
     if not shards:
         raise TaskError(f"{path}: expected table files in this folder, got none")
     return shards
+
+
+def list_parts(source: str | Path) -> list[Part]:
+    """Return a table's parts in the order in which they are read."""
+    sheets = declaration_of(source).sheets
+    parts = []
+    for shard in list_shards(Path(source)):
+        if sheets and detect_kind(shard) == "workbook":
+            parts += [Part(shard, sheet) for sheet in sheets]
+        else:
+            parts.append(Part(shard))
+    return parts
+
+
+def list_skipped_files(folder: Path, shards: Iterable[Path]) -> list[Path]:
+    """Return the files below a folder that are not read, and that a person may have put there."""
+    if not folder.is_dir() or has_images(folder):
+        return []
+    skipped = []
+    for file in sorted(set(folder.rglob("*")).difference(shards)):
+        relative = file.relative_to(folder)
+        is_hidden = is_system_file(relative) or any(part.startswith((".", "~$")) for part in relative.parts)
+        is_marker = file.name.startswith("_") and not file.suffix  # such as _SUCCESS
+        if file.is_file() and not is_hidden and not is_marker:
+            skipped.append(relative)
+    return skipped
 
 
 def _is_shard(folder: Path, file: Path) -> bool:
@@ -215,34 +264,22 @@ def read_names(source: str | Path) -> list[str]:
     return names + [name for name in _parse_partitions(path, first_shard) if name not in names]
 
 
-def list_unread_columns(source: str | Path) -> list[str]:
-    """Return the default names of a workbook's filled columns beyond its last heading, which are not read.
-
-    One cell decides the result, so it must stay at the site, and must never decide a refusal.
-    """
-    positions: set[int] = set()
-    for shard in list_shards(Path(source)):
-        if detect_kind(shard) == "workbook":
-            positions |= workbooks.find_cells_beside_table(shard, declaration_of(source))
-    return [default_column_name(position) for position in sorted(positions)]
-
-
 def require_header(source: str | Path, wanted: Sequence[str], *, only_real: bool = False) -> None:
     """Raise TaskError unless every shard has each wanted column once, as `read_raw` requires."""
     path = Path(source)
     declared = declaration_of(source)
-    for shard in list_shards(path):
-        names = open_file(shard, declared).names
+    for part in list_parts(source):
+        names = part.open(declared).names
         if only_real:
-            require_real_rows(shard, names)
-        partitions = [name for name in _parse_partitions(path, shard) if name not in names]
-        _require_columns(shard, [*names, *partitions], wanted, declared)
+            require_real_rows(part.file, names)
+        partitions = [name for name in _parse_partitions(path, part.file) if name not in names]
+        _require_columns(path, part, [*names, *partitions], wanted, declared)
 
 
 def require_made_up_rows(source: str | Path) -> None:
     """Raise TaskError unless every shard has made-up rows. Only the headers are read."""
-    for shard in list_shards(Path(source)):
-        require_marker(shard, open_file(shard, declaration_of(source)).names)
+    for part in list_parts(source):
+        require_marker(part.file, part.open(declaration_of(source)).names)
 
 
 def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, list[int]]:
@@ -289,15 +326,15 @@ def read_raw(
     """
     path = Path(source)
     sizes = {}
-    for shard in list_shards(path):
-        sizes[shard] = shard.stat().st_size if shard.is_file() else 0
+    for part in list_parts(source):
+        sizes[part] = part.file.stat().st_size if part.file.is_file() else 0
     total_bytes = sum(sizes.values())
     bytes_done = 0
     with track_reading(path, total_bytes) as advance:
-        for shard, size in sizes.items():
+        for part, size in sizes.items():
             advance_shard = partial(_report_shard_progress, advance, bytes_done, size, total_bytes)
             yield from _read_shard(
-                path, shard, wanted, declaration_of(source), skipped, advance_shard, skip_empty, only_real
+                path, part, wanted, declaration_of(source), skipped, advance_shard, skip_empty, only_real
             )
             bytes_done += size
 
@@ -309,7 +346,7 @@ def _report_shard_progress(advance: Advance, start: int, size: int, total: int, 
 
 def _read_shard(
     path: Path,
-    shard: Path,
+    part: Part,
     wanted: Sequence[str],
     declared: FileFormat,
     skipped: list[Skipped] | None,
@@ -317,15 +354,16 @@ def _read_shard(
     skip_empty: bool,
     only_real: bool,
 ) -> Iterator[RawBlock]:
-    """Yield the wanted columns of one file of the table at `path`. A Hive partition becomes a constant column."""
-    table = open_file(shard, declared, skip_empty=skip_empty)
+    """Yield the wanted columns of one part of the table at `path`. A Hive partition becomes a constant column."""
+    shard = part.file
+    table = part.open(declared, skip_empty=skip_empty)
     if only_real:
         require_real_rows(shard, table.names)
     partitions = {name: value for name, value in _parse_partitions(path, shard).items() if name not in table.names}
     header = [*table.names, *partitions]
     stored_positions = {}
     constants = {}
-    for name, position in _require_columns(shard, header, wanted, declared).items():
+    for name, position in _require_columns(path, part, header, wanted, declared).items():
         if position < len(table.names):
             stored_positions[name] = position
         else:
@@ -339,18 +377,21 @@ def _read_shard(
         if rows:
             columns = {name: block[index] for index, name in enumerate(stored_positions)}
             columns |= {name: RawColumn([value] * rows) for name, value in constants.items()}
-            yield RawBlock(columns, table.separator)
+            yield RawBlock(columns, table.separator, Origin(part, table, stored_positions))
     if skipped is not None:
         skipped.extend(table.skipped)
 
 
-def _require_columns(path: Path, names: list[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, int]:
+def _require_columns(
+    path: Path, part: Part, names: list[str], wanted: Sequence[str], declared: FileFormat
+) -> dict[str, int]:
     """Return each wanted column's position in the header; raises TaskError if a column is missing or repeated."""
     positions = locate_columns(names, wanted, declared)
     missing = [name for name, matches in positions.items() if not matches]
     if missing:
-        raise TaskError(f"{path}: {describe_missing(missing, names)}")
+        advice = "" if part.file == path else ". If this file is no part of the table, move it out of the folder"
+        raise TaskError(f"{part}: {describe_missing(missing, names)}{advice}")
     duplicates = [name for name, matches in positions.items() if len(matches) > 1]
     if duplicates:
-        raise TaskError(f"{path}: expected the column {duplicates[0]!r} once in the header, got it twice: rename one")
+        raise TaskError(f"{part}: expected the column {duplicates[0]!r} once in the header, got it twice: rename one")
     return {name: position for name, (position,) in positions.items()}

@@ -16,12 +16,14 @@ import numpy as np
 import pyreadstat
 
 from fedbucket.protocol.errors import TaskError
+from fedbucket.tables.formats.date_formats import Unit, find_date_unit
 
 _BYTES = "ISO-8859-1"  # maps each byte to one character
 _UNICODE_STATA = (b"<release>118", b"<release>119", b"<release>12")  # earlier formats are read as Windows-1252
 _STATA_HEAD_BYTES = 64
 _SPSS_EPOCH = datetime(1582, 10, 14)
 _EPOCH = datetime(1960, 1, 1)  # of Stata and SAS
+_PERIODS_PER_YEAR = {"week": 52, "month": 12, "quarter": 4, "half-year": 2}  # as Stata counts them
 _INVALID_DATE = "invalid date"
 _READ_ERRORS = (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, UnicodeError)
 _DATE_ERRORS = (OverflowError, ValueError)
@@ -59,6 +61,8 @@ class StatisticalFile:
             self.names = [self._decode(name) for name in header.column_names]
         stored_types = [header.readstat_variable_types[name] for name in header.column_names]
         self.float32_names = {name for name, stored in zip(self.names, stored_types, strict=True) if stored == "float"}
+        display_formats = [header.original_variable_types[name] for name in header.column_names]
+        self._display_formats = dict(zip(self.names, display_formats, strict=True))
 
     def load(self, names: Sequence[str]) -> Loaded:
         """Return some columns. A date that the calendar lacks becomes a text that is no date."""
@@ -74,6 +78,25 @@ class StatisticalFile:
     def load_stored(self, names: Sequence[str]) -> Loaded:
         """Return some columns, with their dates as the numbers that the file stores."""
         return self._load(names, disable_datetime_conversion=True)
+
+    def convert_dates(self, name: str, cells: list[Any]) -> list[Any]:
+        """Return a loaded column with the dates that pyreadstat has left as numbers, because it lacks their format.
+
+        Its argument `extra_date_formats` would change how the whole process reads every later file.
+        """
+        unit = find_date_unit(self._kind, self._display_formats[name])
+        if unit is None:
+            return cells
+        return [self._convert_number(cell, unit) if _is_stored_date(cell) else cell for cell in cells]
+
+    def _convert_number(self, number: float, unit: Unit) -> date | str:
+        try:
+            if unit in _PERIODS_PER_YEAR:
+                return _start_period(int(number), unit)
+            moment = self._count_from_epoch(number, is_day=unit == "day")
+        except _DATE_ERRORS:
+            return _INVALID_DATE
+        return moment.date() if unit == "day" else moment
 
     def _call(self, **options: Any) -> Any:
         reader = getattr(pyreadstat, f"read_{self._kind}")
@@ -175,6 +198,15 @@ def shorten_float32(cell: Any) -> Any:
     if not isinstance(cell, float) or cell.is_integer():
         return cell
     return float(np.format_float_scientific(np.float32(cell), unique=True))
+
+
+def _start_period(number: int, unit: Unit) -> date:
+    """Return the first day of one of Stata's periods, which count from 1960."""
+    years, period = divmod(number, _PERIODS_PER_YEAR[unit])
+    new_year = date(_EPOCH.year + years, 1, 1)
+    if unit == "week":
+        return new_year + timedelta(weeks=period)
+    return new_year.replace(month=1 + period * 12 // _PERIODS_PER_YEAR[unit])
 
 
 def _is_stored_date(cell: Any) -> bool:

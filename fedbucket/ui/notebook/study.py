@@ -117,6 +117,7 @@ class Study:
         lines += [f"  {name:<9}{value}" for name, value in list_fields(self._trial).items()]
         if self._trial.is_made_up:
             lines.append(f"  {'Data':<9}made-up rows, only for a rehearsal")
+        lines += [f"  {'Read':<9}{summary}" for summary in self._trial.file_summaries]
         lines += [f"  Left out {text}" for text in list_left_out(self._trial.proposal)]
         notices = drop_default_warning(self.settings, self.notices)
         lines += [*notes, self._precision or "", *(notice.line for notice in notices)]

@@ -34,8 +34,8 @@ CONVERSIONS = {
 @pytest.mark.lengthy
 @pytest.mark.parametrize("conversion", CONVERSIONS)
 def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):
-    row_with_only_an_id = [40, "", "", "", "", ""]
-    path = write_table(tmp_path / "new.csv", [*rows(40, seed=3), row_with_only_an_id])
+    row_with_one_input = [40, "", "", "north", "", ""]
+    path = write_table(tmp_path / "new.csv", [*rows(40, seed=3), row_with_one_input])
     frame = CONVERSIONS[conversion](pd.read_csv(path))
     scored = run_predict(trained(), path)
     model = fedbucket.load(shutil.copy(trained() / "model.safetensors", tmp_path))

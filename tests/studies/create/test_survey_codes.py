@@ -44,6 +44,7 @@ class Drafts:
         frame = pd.DataFrame({"x": np.resize(cells, ROWS), "y": np.arange(ROWS) // 7 % 2, "z": np.arange(ROWS) % 41})
         names = [f"{name}.{'sav' if labels else 'csv'}" for name in files]
         for name in names:
+            frame = frame[::-1]  # so that the files are not identical
             if labels:
                 pyreadstat.write_sav(frame, self.folder / name, variable_value_labels={"x": labels})
             else:

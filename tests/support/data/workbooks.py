@@ -4,6 +4,8 @@ import zipfile
 from datetime import date
 from xml.sax.saxutils import escape
 
+import openpyxl
+
 
 def write_workbook(path, sheets):
     """Write a minimal OpenDocument spreadsheet. `sheets` maps each sheet's name to its rows."""
@@ -27,3 +29,26 @@ def write_workbook(path, sheets):
         book.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
         book.writestr("META-INF/manifest.xml", "<manifest/>")
         book.writestr("content.xml", f"<office:document-content>{tables}</office:document-content>")
+
+
+def write_xlsx(path, edit=lambda book: None, **sheets):
+    """Write an Excel workbook with each sheet's rows, after `edit` has changed it."""
+    book = openpyxl.Workbook()
+    book.remove(book.active)
+    for name, rows in sheets.items():
+        sheet = book.create_sheet(name)
+        for row in rows:
+            sheet.append(row)
+    edit(book)
+    book.save(path)
+    return path
+
+
+def rewrite_member(path, member, old, new):
+    """Replace a text in one part of a workbook's archive."""
+    with zipfile.ZipFile(path) as book:
+        parts = {name: book.read(name).decode() for name in book.namelist()}
+    assert old in parts[member]
+    with zipfile.ZipFile(path, "w") as book:
+        for name, text in parts.items():
+            book.writestr(name, text.replace(old, new) if name == member else text)

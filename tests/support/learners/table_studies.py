@@ -26,7 +26,7 @@ HEADER = ["id", "age", "dose", "ward", "seen", "outcome"]
 # Rows to predict for, with missing, extreme, unknown and malformed cells.
 AWKWARD = """id,age,dose,ward,seen
 1,30,1.5,north,03.02.2015
-2,,,,
+2,,,,03.02.2015
 3,1e9,-4,attic,1.1.1950
 4,NA,?, south ,30.02.2015
 5,55.5,2,007,29.02.2016

@@ -6,8 +6,6 @@ from pathlib import Path
 import pytest
 
 from fedbucket.protocol.errors import LimitExceeded, TaskError
-from fedbucket.protocol.settings import FileFormat
-from fedbucket.tables.detect.layout import _find_sheet
 from fedbucket.tables.formats import sheet_extent
 from fedbucket.tables.formats.sources import read_names
 from fedbucket.tables.formats.workbooks import read_sheet
@@ -84,8 +82,3 @@ def test_stray_cell_of_an_xls_file_is_named(monkeypatch):
     with pytest.raises(LimitExceeded, match="Z100 of the sheet 'stray'"):
         read_sheet(path, "stray")
     assert read_sheet(path, "clean") == [[1, 2]] * 3
-
-
-def test_stray_cell_does_not_make_a_sheet_the_largest(tmp_path):
-    path = write_excel(tmp_path / "a.xlsx", pilot=f'{TABLE}<row><c r="Z100"><v>1</v></c></row>', full=TABLE * 5)
-    assert _find_sheet(path, FileFormat(), []).get("sheet") == "full"

@@ -26,6 +26,7 @@ from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source, with_reading
 from fedbucket.ui.cli.brief import echo_notice
+from fedbucket.ui.cli.file_options import SHEET, SKIP_ROW
 from fedbucket.ui.cli.naming import STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, TABLE, TASK, plain_errors
 
@@ -33,7 +34,7 @@ _ALLOW_OUT_OF_RANGE = "--allow-out-of-range"
 _DECLARATION_ADVICE = ", declare its `factor`, `missing` codes or `date_format` in the [file] section of --client"
 
 
-@click.command(name="predict", cls=NamingCommand)
+@click.command(name="predict", cls=NamingCommand, params=[SHEET, SKIP_ROW])
 @click.argument("model", metavar="(MODEL | --parent URL)")
 @click.argument("table", type=TABLE)
 @click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="The CSV file  [default: standard output]")
@@ -65,14 +66,16 @@ def command(
     horizon: float | None = None,
     encoder: Path | None = None,
     task: Path | None = None,
+    sheets: tuple[str, ...] = (),
+    skip_rows: tuple[str, ...] = (),
 ) -> None:
     """Score the rows of a table with a trained table model.
 
     MODEL is a run, a model file or its folder, or a client.toml. TABLE is a file, folder or URL and needs no target
     column. The output is CSV with one row per input row, in order: `prediction`, and `probability_<class>` for each
     class. Unknown categories and values outside the model's range are counted on standard error. A table of 20 rows or
-    more is refused if most of a column is outside that range, which usually means another unit. The `data` of
-    --client only gets a warning.
+    more is refused if most of a column is outside that range or far too small, which usually means another unit. The
+    `data` of --client only gets a warning. A row without any readable input gets empty cells.
 
     A survival model gives `hazard_ratio`, or `risk` with --horizon. A Cox model takes the baseline hazard from the data
     of --client, and a model with site effects takes that site's. A model of images also takes a folder of images as
@@ -105,7 +108,7 @@ def command(
 
             rows = with_reading(_open_source(table, client, study, scratch), table_model.reading_version)
             # Detect the parts of the format that no [file] section declares.
-            rows, format_note = complete_declaration(rows, table_model.table)
+            rows, format_note = complete_declaration(rows, table_model.table, sheets, skip_rows)
             if format_note:
                 click.echo(escape_invisible(format_note), err=True)
 
@@ -204,8 +207,9 @@ def _print_file(path: Path) -> None:
 
 
 def _report(model: TableModel, check: InputCheck, out: Path | None) -> None:
-    noun = "row" if check.rows == 1 else "rows"
-    headline = f"scored {check.rows} {noun}"
+    scored_rows = check.rows - check.blank_rows
+    noun = "row" if scored_rows == 1 else "rows"
+    headline = f"scored {scored_rows} {noun}"
     privacy = omit_repeated_unit(model.privacy)
     if out:
         headline += f" into {out}"

@@ -40,6 +40,7 @@ from fedbucket.studies.check.preflight import run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_findings, describe_verdict
 from fedbucket.tables.checks.fitness import assess, list_implausible
 from fedbucket.tables.detect.file_section import format_declaration, place_headings, update_declaration
+from fedbucket.tables.detect.file_summary import summarise_files
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.ui.cli.naming import study_option
@@ -165,6 +166,7 @@ def _check_table(
         source = Source.of(source, fitness.proposed)
         fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
         client = preview_study_reading(read_client(path).with_table(client.table_name), settings)
+    fitness = fitness.with_flaws_as_problems()
     implausible = list_implausible(fitness.checked, settings.table, declaration_of(source))
     label_notices = compare_own_labels(client, settings)
     conflicts = [notice.line for notice in label_notices if notice.code == "data-unfit"]
@@ -193,6 +195,10 @@ def _check_table(
     report = findings.to_json() | {"fits": fits, "preflight": None}
     location = client.data if in_bucket(client.data) else source  # name a bucket's URL, and not its download
     *lines, _verdict_without_preflight = describe_findings(findings, location)
+    if fitness.detection is not None:
+        file_summaries = summarise_files(fitness.detection, Path(location).name, declaration_of(source))
+        report["files"] = file_summaries
+        lines = [*file_summaries, *lines]
     if preflight is not None:
         report["preflight"] = preflight.to_json()
         lines += preflight.describe()

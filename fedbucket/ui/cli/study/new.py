@@ -12,6 +12,7 @@ from fedbucket.learners.proposals.defaults import LARGEST_EPSILON
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol.file_names import is_system_file
+from fedbucket.protocol.settings import FileFormat
 from fedbucket.protocol.settings.tables.models import SUM_MODELS, VALIDATION_EPSILON
 from fedbucket.reports.runs.lookup import find_fitted_model
 from fedbucket.studies.create import DEFAULT_SITES, MAX_SITES, write_task_study
@@ -25,7 +26,9 @@ from fedbucket.studies.members.shared_tables import open_dictionary
 from fedbucket.studies.propose.preparation import FromDictionary, FromFiles, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
 from fedbucket.tables.formats.progress import show_reading
+from fedbucket.tables.formats.sources import Source
 from fedbucket.ui.cli.brief import echo_lines
+from fedbucket.ui.cli.file_options import SHEET, SKIP_ROW
 from fedbucket.ui.cli.new_overview import DESCRIPTION, OVERVIEW
 from fedbucket.ui.cli.sections import SectionedCommand
 from fedbucket.ui.cli.study.new_text import format_deployed_study, format_table_study, format_task_study
@@ -75,6 +78,8 @@ _DATA = [
         help=f"Divide one table among N sites at random. Without --from: the "
         f"number of sites, by default {DEFAULT_SITES}.",
     ),
+    SHEET,
+    SKIP_ROW,
     click.Option(
         ["--target"],
         metavar="COLUMN[=LEVEL]",
@@ -236,6 +241,8 @@ def command(
     needs_tables = has_table_options or not study_kind.is_default
     values = click.get_current_context().params
     _check_source_options(values, needs_tables)
+    if not first and (values["sheets"] or values["skip_rows"]):
+        raise click.UsageError("--sheet and --skip-row need tables after --from")
     study_options = read_study_options(values)
 
     # `naming_flags` rewords an error about a request's field, such as `columns`, to name its flag, --input.
@@ -267,7 +274,11 @@ def command(
 def _choose_basis(values: dict[str, Any], options: StudyOptions) -> FromFiles | FromDictionary:
     """Return the tables of --from, or the columns of --dictionary with the planned sites."""
     if values["first"]:
-        tables = _choose_tables([*values["first"], *values["others"]], values["site_column"], values["sites"])
+        files = [*values["first"], *values["others"]]
+        if values["sheets"] or values["skip_rows"]:
+            declared = FileFormat().with_choices(values["sheets"], values["skip_rows"])
+            files = [Source.of(file, declared) for file in files]
+        tables = _choose_tables(files, values["site_column"], values["sites"])
         return FromFiles(values["path"], tables, values["epsilon"], options)
     sites = PlannedSites(
         parse_clients(values["clients"], values["sites"]) or None, values["sites"], values["site_column"]

@@ -57,6 +57,7 @@ def format_table_study(
         fields["Table"] = f"propose the study with `start --table {offered_table}`"
     headline, *notes = request.describe(settings)
     yield from format_summary(f"Created {settings.name}: {headline}", fields)
+    yield from format_list("Read:", trial.file_summaries)
     yield from format_list("Left out:", list_left_out(proposal))
     for note in notes:
         yield from wrap(note)

@@ -261,8 +261,8 @@ def test_spreadsheet_artifacts_are_ignored(run_cli: RunCli) -> None:
 
 
 def test_row_numbers_are_detected_across_files(run_cli: RunCli) -> None:
-    for name in ("north", "south"):
-        rows = [f"{row},{row % 7},{row % 2}" for row in range(400)]
+    for name, months in {"north": 7, "south": 9}.items():
+        rows = [f"{row},{row % months},{row % 2}" for row in range(400)]
         Path(f"{name}.csv").write_text("\n".join(["place,months,relapse", *rows]))
     output = run_cli("new", "loans", "--from", "north.csv", "south.csv")
     assert "'place': it is an identifier: it counts the rows" in output
@@ -352,7 +352,7 @@ WIDE_HEADER = ",".join(f"c{column}" for column in range(10_000))
         (b"x,c,target\n", "a header and no rows"),
         (b"x,c,target\n" + FREE_TEXT_ROWS.encode(), "has 99 different texts"),
         (b"id,key,target\n" + IDENTIFIER_ROWS.encode(), "is an identifier"),
-        (f"{WIDE_HEADER}\n{WIDE_HEADER}\n".encode(), "expected at most 2,000 columns, got 10,000"),
+        (f"{WIDE_HEADER}\n{WIDE_HEADER.replace('c', '')}\n".encode(), "expected at most 2,000 columns, got 10,000"),
     ],
     ids=["no table", "a short row", "one class", "no rows", "free text", "identifiers only", "10,000 columns"],
 )

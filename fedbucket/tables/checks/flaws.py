@@ -1,0 +1,135 @@
+"""Describe the *flaws* of a table: lines and cells that would be misread, although each value fits the schema.
+
+One row can decide a flaw. So `new`, `check`, a local run and `predict` stop at it, and `join` and `approve` only warn.
+"""
+
+import filecmp
+import math
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from pathlib import Path
+
+from fedbucket.protocol import shell
+from fedbucket.protocol.errors import TaskError
+from fedbucket.tables.detect.detection import Detection
+from fedbucket.tables.detect.file_section import toml_value
+from fedbucket.tables.detect.row_audit import PartAudit
+from fedbucket.tables.detect.totals import LAST_ROWS, Row, has_total_word
+from fedbucket.tables.formats.normalising import level_key, parse_number
+from fedbucket.tables.formats.raw import Line
+from fedbucket.tables.formats.sources import Part, locate_columns
+from fedbucket.wording import count, join_first_few, shorten_name
+
+_QUOTED_CELLS = 8
+_MAX_FLAWS = 5  # in one error
+_CAUSES = {
+    "merged": "is merged with a neighbour in {cells}, such as {example}, which would count as missing: unmerge the "
+    "cells, and give each row its value",
+    "formula": "has a formula without a stored result in {cells}, such as {example}: open the workbook in a "
+    "spreadsheet program, recalculate it, and save it",
+}
+
+
+def refuse_flaws(flaws: Iterable[str]) -> None:
+    """Raise TaskError if there is a flaw."""
+    listed = list(flaws)
+    if len(listed) > _MAX_FLAWS:
+        listed[_MAX_FLAWS:] = [f"and {len(listed) - _MAX_FLAWS} more"]
+    if listed:
+        raise TaskError("\n  ".join(listed))
+
+
+def list_flaws(detection: Detection, columns: Sequence[str]) -> list[str]:
+    """Return the flaws of a table of which `columns` are used."""
+    return [*list_copies([detection]), *list_line_flaws(detection), *list_cell_flaws(detection, columns)]
+
+
+def list_line_flaws(detection: Detection) -> Iterator[str]:
+    """Yield the totals and the second headers."""
+    for audit, totals in detection.survey.audit.list_totals(detection.survey.values):
+        if totals:
+            yield _describe_totals(audit, totals)
+        elif audit.other_headers:
+            yield (
+                f"{_locate(audit, audit.other_headers[0])} is a second header that differs from the first, so the "
+                "columns below it may be swapped: save each part as a file of its own, in one folder"
+            )
+        if audit.has_names_as_values:
+            yield (
+                f"{audit.part}: the columns are named like their values, so a row cannot be told from a repeated "
+                "header: rename a column"
+            )
+
+
+def list_asides(detection: Detection) -> Iterator[str]:
+    """Yield the notes and lines of units, which are flaws only in a study that counts rows without an outcome."""
+    for audit in detection.survey.audit.parts:
+        lines = audit.list_asides(detection.survey.values)
+        if lines:
+            remedy = _advise_skipping([line.filled[0] for line in lines])
+            yield f"{_locate(audit, lines[0])} seems to be a note, and would be counted as a row. {remedy}"
+
+
+def list_cell_flaws(detection: Detection, columns: Sequence[str], min_share: float = 0.0) -> Iterator[str]:
+    """Yield the merged cells and uncalculated formulas in `columns` that affect at least `min_share` of the rows."""
+    for file, workbook in detection.layout.workbooks.items():
+        for sheet in workbook.read:
+            used = set().union(*locate_columns(sheet.header, columns, detection.declared).values())
+            for cause, position, cells, example in sheet.lost:
+                if position in used and cells >= min_share * detection.survey.rows:
+                    problem = _CAUSES[cause].format(cells=count(cells, "cell"), example=example)
+                    yield f"{Part(file, sheet.name)}: {sheet.header[position]!r} {problem}"
+
+
+def list_copies(detections: Collection[Detection]) -> Iterator[str]:
+    """Yield the files and sheets that repeat an earlier one: byte for byte, or in their size and last rows."""
+    earlier: dict[tuple[object, ...], list[Part]] = {}
+    for detection in detections:
+        for audit in detection.survey.audit.parts:
+            last_rows = tuple(tuple(map(level_key, line.filled)) for line in audit.last_lines)
+            partitions = tuple(name for name in audit.part.file.parent.parts if "=" in name)  # they are columns too
+            alike = earlier.setdefault((audit.rows, last_rows, partitions), [])
+            is_evident = audit.has_lines and len(set(last_rows)) == LAST_ROWS
+            original = next((part for part in alike if is_evident or _are_identical(part.file, audit.part.file)), None)
+            if original is not None:
+                yield f"{audit.part} repeats {original}, so those rows would count twice: remove one of them"
+            alike.append(audit.part)
+
+
+def _are_identical(first: Path, second: Path) -> bool:
+    return first != second and filecmp.cmp(first, second, shallow=False)
+
+
+def _describe_totals(audit: PartAudit, totals: Sequence[Row]) -> str:
+    finding = f"{_locate(audit, totals[0].line)} sums up other rows"
+    if len(totals) > 1:
+        finding += f", as {'do' if len(totals) > 2 else 'does'} {_name_lines(audit, [row.line for row in totals[1:]])}"
+    labels = [row.line.filled[0] for row in totals if _has_own_label(row)]
+    if not audit.has_lines or len(labels) < len(totals):
+        return f"{finding}. Delete each such row"
+    return f"{finding}. {_advise_skipping(labels)}"
+
+
+def _has_own_label(row: Row) -> bool:
+    """Return whether a total's first cell may be skipped. In "North, Total", it also starts the rows above."""
+    label = row.line.filled[0]
+    is_text = math.isnan(parse_number(label))
+    return has_total_word(label) or (is_text and label not in row.neighbour.filled)
+
+
+def _advise_skipping(labels: Sequence[str]) -> str:
+    distinct = list(dict.fromkeys(labels))
+    return (
+        f"Delete each such line, or skip it by its label: with --skip-row {shell.quote(distinct[0])} in `new` and "
+        f"`predict`, or with `skip_rows = {toml_value(distinct)}` in [file] of client.toml"
+    )
+
+
+def _locate(audit: PartAudit, line: Line) -> str:
+    cells = [shorten_name(cell) for cell in line.filled[:_QUOTED_CELLS]]
+    ellipsis = ["…"] if len(line.filled) > _QUOTED_CELLS else []
+    return f"{audit.part}, {_name_lines(audit, [line])}: {' | '.join([*cells, *ellipsis])!r}"
+
+
+def _name_lines(audit: PartAudit, lines: Sequence[Line]) -> str:
+    noun = "line" if audit.is_text else "row"
+    return f"{noun}{'s' if len(lines) > 1 else ''} {join_first_few([str(line.number) for line in lines])}"
