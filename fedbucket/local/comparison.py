@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from pydantic import Field
 
+from fedbucket.files import write_file
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.results.baseline_checks import choose_error_metric, has_learned
 from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS
@@ -120,7 +121,7 @@ def compare(
             own=own_models,
             pooled_boosting=value_of(pooled_boosting_job),
         )
-    run.comparison.write_bytes(comparison.to_bytes())
+    write_file(run.comparison, comparison.to_bytes())
     return comparison
 
 

@@ -186,6 +186,10 @@ class RequestError(SettingsError, TaskError):
         FedbucketError.__init__(self, self.problems[0])  # bypasses the multi-line message of SettingsError
 
 
+class OutputRefused(FedbucketError):
+    """An output would replace a file that is not an earlier output of the same kind."""
+
+
 class UnusableInput(FedbucketError, ValueError):
     """An estimator cannot use its data or its parameters. scikit-learn expects a ValueError."""
 

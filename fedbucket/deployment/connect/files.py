@@ -12,13 +12,16 @@ from pathlib import Path
 from fedbucket.deployment.connect.connection import Connection
 from fedbucket.deployment.connect.round import Round
 from fedbucket.deployment.connect.weights import check_trained_weights_allowed
+from fedbucket.files import OutputKind, require_replaceable
 from fedbucket.learners.tasks.weight_file import open_weight_file
+from fedbucket.output_kinds import list_members, read_weight_layout
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, sha256
 from fedbucket.protocol.errors import InvalidTensorFile, NotFound, RoundClosed
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Sha256
 from fedbucket.protocol.stores import ObjectInfo, put
+from fedbucket.protocol.weights.layout import layout_of
 
 log = logging.getLogger(__name__)
 
@@ -33,13 +36,27 @@ class FetchedModel(Document):
     model_sha256: Sha256
 
 
+def _earlier_weights(model: bytes) -> OutputKind:
+    """Return the kind of the files that share a tensor's name with a model. An .npz file may hold a site's data too."""
+    names = layout_of(model).tensors.keys()
+
+    def includes(path: Path) -> bool:
+        earlier = read_weight_layout(path)
+        if earlier is not None:
+            return not names.isdisjoint(earlier.tensors)
+        return not names.isdisjoint(member.removesuffix(".npy") for member in list_members(path))
+
+    return OutputKind("an earlier version of this model", includes)
+
+
 def fetch_to_file(connection: Connection, out: Path, timeout: float | None) -> Round | None:
     """Write the global model of the next round and return that round, or write the final model and return None."""
     round_ = next(connection.rounds(timeout), None)
+    model = connection.final_model() if round_ is None else round_
+    require_replaceable(out, _earlier_weights(model.content))
+    model.save(out)
     if round_ is None:
-        connection.final_model().save(out)
         return None
-    round_.save(out)
     record = FetchedModel(federation=connection.study, round=round_.number, model_sha256=sha256(round_.content))
     put(connection.state, str(keys.Fetched(connection.study, round_.number)), record.to_bytes())
     return round_

@@ -4,9 +4,10 @@ import logging
 from pathlib import Path
 
 from fedbucket.client import consent
-from fedbucket.files import replacing
+from fedbucket.files import replacing, write_file
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.outsiders import store_outsiders
+from fedbucket.output_kinds import json_like
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find, sha256
 from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, StoreUnavailable
@@ -100,8 +101,8 @@ def _save_final(settings: FederationSettings, folder: Path, parent: Store, finis
             log.warning("%s: no round has fitted the model, so there is none to save", settings.name)
             return
         path.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(path.with_name("federation.json")) as draft:
-            draft.write_bytes(settings.to_bytes())
+        content = settings.to_bytes()
+        write_file(path.with_name("federation.json"), content, json_like("a study's settings", content))
         with replacing(path) as draft:
             draft.write_bytes(data)
     save_origins(path, data, parent, settings)

@@ -1,5 +1,6 @@
 """Export a run: as CSV, JSON, Word or SVG files, as TensorBoard events, or to MLflow."""
 
+import io
 import json
 import os
 from collections.abc import Callable, Iterable, Mapping
@@ -7,10 +8,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from fedbucket.files import replacing
+from fedbucket.files import OutputKind, write_file
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.made_up import MARK
 from fedbucket.learners.results.stored_tables import DataTable
+from fedbucket.output_kinds import archive_with, marked_by, read_csv_header, read_json_object, starting_with
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.reports.content.measurements import (
     describe_exact_metrics,
@@ -36,6 +38,8 @@ _MLFLOW_STATUSES: Mapping[str | None, str] = {
     "unapproved": "FAILED",
     "stopped": "KILLED",
 }
+_LEADING_COLUMNS = 2
+_RUN_JSON = OutputKind("an earlier export", lambda path: {"identity", "parameters"} <= read_json_object(path).keys())
 
 
 def to_csv(recorded: Recorded, folder: Path) -> None:
@@ -50,13 +54,19 @@ def _note_exact_metrics(recorded: Recorded, folder: Path) -> None:
     if caveat is not None:
         if recorded.result.is_made_up:
             caveat = f"{MARK}: {caveat}"
-        (folder / "exact-figures.txt").write_text(f"{caveat}\n", encoding="utf-8")
+        write_file(folder / "exact-figures.txt", f"{caveat}\n", marked_by("a note on an export", "ε".encode()))
 
 
 def write_data(tables: Iterable[DataTable], folder: Path) -> None:
     """Write each table as a CSV file."""
     for table in tables:
-        (folder / f"{table.name}.csv").write_text(format_csv(table), encoding="utf-8", newline="")
+        write_file(folder / f"{table.name}.csv", format_csv(table), _earlier_version(table))
+
+
+def _earlier_version(table: DataTable) -> OutputKind:
+    """Return the kind of a table's earlier exports. They start with the same columns, and may differ in later ones."""
+    leading = list(table.columns[:_LEADING_COLUMNS])
+    return OutputKind("an earlier export", lambda path: read_csv_header(path)[:_LEADING_COLUMNS] == leading)
 
 
 def to_docx(recorded: Recorded, folder: Path) -> Path:
@@ -68,8 +78,8 @@ def to_docx(recorded: Recorded, folder: Path) -> Path:
     else:
         path = folder / f"{recorded.run.name}.docx"
     path.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(path) as draft:
-        draft.write_bytes(write_document(recorded.result, recorded.title))
+    document = write_document(recorded.result, recorded.title)
+    write_file(path, document, archive_with("a Word document", ["word/document.xml"]))
     return path
 
 
@@ -80,7 +90,7 @@ def to_svg(recorded: Recorded, folder: Path) -> list[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     files = {folder / name: content for name, _, content in list_files(recorded.result)}
     for path, content in files.items():
-        path.write_text(content, encoding="utf-8")
+        write_file(path, content, starting_with("an SVG figure", b"<svg", b"<?xml"))
     return list(files)
 
 
@@ -100,7 +110,8 @@ def to_json(recorded: Recorded, folder: Path) -> None:
     for field in fields:
         if field in recorded.summary:
             content[field] = recorded.summary[field]
-    (folder / "run.json").write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+    text = json.dumps(content, indent=2, ensure_ascii=False) + "\n"
+    write_file(folder / "run.json", text, _RUN_JSON)
 
 
 def to_tensorboard(recorded: Recorded, folder: Path) -> None:
@@ -130,10 +141,12 @@ def to_tensorboard(recorded: Recorded, folder: Path) -> None:
     for cost in list_privacy_costs(recorded):
         add_scalar(cost.path, cost.epsilon_spent, step=len(recorded.rounds), seconds=end_seconds)
 
-    with (folder / "events.out.tfevents.0.fedbucket").open("wb") as file:
-        writer = RecordWriter(file)
-        for event in events:
-            writer.write(event.SerializeToString())
+    content = io.BytesIO()
+    writer = RecordWriter(content)
+    for event in events:
+        writer.write(event.SerializeToString())
+    kind = marked_by("a file of TensorBoard events", b"brain.Event")
+    write_file(folder / "events.out.tfevents.0.fedbucket", content.getvalue(), kind)
     _note_exact_metrics(recorded, folder)
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.extras import wrap_user_errors
-from fedbucket.files import replacing
+from fedbucket.files import write_file
+from fedbucket.output_kinds import WEIGHTS
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.records import Receipt
 from fedbucket.reports.content.baseline_exhibits import tabulate_labels
@@ -56,8 +57,7 @@ class RehearsedRun(Run):
             return super().export(path)
         with wrap_user_errors():
             path.parent.mkdir(parents=True, exist_ok=True)
-            with replacing(path) as draft:
-                draft.write_bytes(self._final_model)
+            write_file(path, self._final_model, WEIGHTS)
         return path
 
     def _read_model(self, round_: int | None) -> bytes:

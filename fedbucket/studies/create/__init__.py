@@ -9,6 +9,7 @@ from string import Template, ascii_lowercase
 import numpy as np
 import tomlkit
 
+from fedbucket.files import creating_folder
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import check_identifier
 from fedbucket.studies.create.builder import Outline, build_federation
@@ -74,10 +75,12 @@ def write_task_study(
     texts = _format_texts(Outline(path.name, sizes, method, public_keys=public_keys), options, template)
     files = {name: text.encode() for name, text in texts.items()}
     files.update(_make_data(template, sizes))
-    for name, content in files.items():
-        (path / name).parent.mkdir(parents=True, exist_ok=True)
-        (path / name).write_bytes(content)
-    return [path / name for name in files] + write_keys(path / "clients", private_keys)
+    with creating_folder(path) as draft:
+        for name, content in files.items():
+            (draft / name).parent.mkdir(parents=True, exist_ok=True)
+            (draft / name).write_bytes(content)
+        key_files = write_keys(draft / "clients", private_keys)
+    return [path / name for name in files] + [path / file.relative_to(draft) for file in key_files]
 
 
 def _divide_examples(sites: int, scale: int) -> dict[str, int]:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fedbucket.files import creating_folder
 from fedbucket.learners.proposals.defaults import MIN_QUORUM
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.file_names import list_matching
@@ -49,8 +50,8 @@ def deployed_federation(path: Path, cards: Path, options: StudyOptions, examples
     method = choose_method(options, LOCAL_SGD, PRIVATE_WITHOUT_TEMPLATE)
     outline = Outline(path.name, examples, method, quorum=min(MIN_QUORUM, len(inboxes)), inboxes=inboxes)
     text, _ = build_federation(outline, options)
-    path.mkdir(parents=True)
-    (path / "federation.toml").write_text(text, encoding="utf-8")
+    with creating_folder(path) as draft:
+        (draft / "federation.toml").write_text(text, encoding="utf-8")
     return path / "federation.toml"
 
 

@@ -35,7 +35,7 @@ def test_a_started_study_keeps_its_hidden_first_sheet(with_hidden):
 
 def test_hidden_sheets_are_named_if_no_visible_one_has_the_columns(tmp_path):
     path = write_xlsx(tmp_path / "a.xlsx", hide_old, Cover=[["Report"]], Old=[HEADER, *MAY])
-    with pytest.raises(UnclearSheet, match="hidden.*'Old'"):
+    with pytest.raises(UnclearSheet, match=r"hidden.*'Old'"):
         detect(declare(path), TABLE)
 
 
@@ -66,7 +66,7 @@ def test_declared_sheets_are_read_each_by_its_own_header(tmp_path):
     source = declare(path, sheet=["May", "June"])
     assert read_column(source) == list_refs(MAY + JUNE)
     assert count_rows(source) == 50
-    with pytest.raises(TaskError, match="sheet 'Notes'.*missing"):
+    with pytest.raises(TaskError, match=r"sheet 'Notes'.*missing"):
         read_column(declare(path, sheet=["May", "Notes"]))
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from fedbucket.files import private_scratch
+from fedbucket.files import private_scratch, require_replaceable
 from fedbucket.learners.neural.peft.peft_base import (
     build_plain_base,
     build_trained_base,
@@ -23,12 +23,13 @@ from fedbucket.learners.neural.peft.peft_base import (
     save_base,
 )
 from fedbucket.learners.neural.peft.peft_comparison import find_difference
-from fedbucket.learners.neural.peft.peft_models import OTHER_WEIGHTS, Adapted, find_adapted
+from fedbucket.learners.neural.peft.peft_models import CONFIG, OTHER_WEIGHTS, Adapted, find_adapted
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.weights import arrays_of, list_floating
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.output_kinds import NOTHING, read_json_object
 from fedbucket.protocol import system
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.model_file import PERSONALIZED, PRIVACY
@@ -72,6 +73,7 @@ def save_adapter(
                 save_base(build_trained_base(task, adapted), scratch, folder)
         if other_weights:
             (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(other_weights), metadata={}))
+        _require_own_files(scratch, folder)
         (folder / OTHER_WEIGHTS).unlink(missing_ok=True)  # an earlier export may have left one
         _move_files(scratch, folder, personalized_for)
     return list(other_weights)
@@ -170,6 +172,14 @@ def _quiet() -> Iterator[None]:
         logging.set_verbosity(verbosity)
         if has_bar:
             logging.enable_progress_bar()
+
+
+def _require_own_files(scratch: Path, folder: Path) -> None:
+    """Raise OutputRefused if a file such as README.md is in the way, unless the folder holds an earlier adapter."""
+    if (folder / CONFIG).is_file() and "peft_type" in read_json_object(folder / CONFIG):
+        return
+    for file in [*scratch.rglob("*"), scratch / OTHER_WEIGHTS]:
+        require_replaceable(folder / file.relative_to(scratch), NOTHING._replace(noun="part of an earlier adapter"))
 
 
 def _move_files(scratch: Path, folder: Path, personalized_for: str | None) -> None:

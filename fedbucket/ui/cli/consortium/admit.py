@@ -7,7 +7,8 @@ import click
 
 from fedbucket.deployment.cloud.s3_policies import s3_policies
 from fedbucket.deployment.cloud.terraform_cards import check_client_card
-from fedbucket.files import replacing
+from fedbucket.files import write_file
+from fedbucket.output_kinds import json_like
 from fedbucket.protocol.consortium.invitations import read_card
 from fedbucket.protocol.consortium.records import Members, list_member_lists
 from fedbucket.protocol.notices import Notice
@@ -112,8 +113,7 @@ def _write_policies(parent: str, members: Members, out: Path) -> list[Path]:
     policies = {out / name: text for name, text in s3_policies(parent, members).items()}
     for path, text in policies.items():
         out.mkdir(parents=True, exist_ok=True)
-        with replacing(path) as file:
-            file.write_text(text, encoding="utf-8")
+        write_file(path, text, json_like("an access policy", text))
     return list(policies)
 
 

@@ -17,6 +17,8 @@ import click
 
 from fedbucket.client.consortium.member import Member
 from fedbucket.extras import wrap_user_errors
+from fedbucket.files import require_replaceable
+from fedbucket.output_kinds import PAGE
 from fedbucket.protocol.consortium.records import DeclineCode
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, UpgradeNeeded
 from fedbucket.protocol.notices import Notice
@@ -330,6 +332,7 @@ def _save_sheet(
     try:
         with wrap_user_errors("report"):
             if overwrite or not path.exists():
+                require_replaceable(path, PAGE)
                 write_sheet(path, review, member.clock())
     except FedbucketError as error:
         if is_required:

@@ -20,7 +20,8 @@ from fedbucket.deployment.cloud.machine_identities import (
 from fedbucket.deployment.cloud.terraform_cards import describe_identity
 from fedbucket.deployment.cloud.terraform_recovery import list_pending_revocations
 from fedbucket.deployment.cloud.terraform_root import FOLDER, Root
-from fedbucket.files import replacing
+from fedbucket.files import replacing, write_file
+from fedbucket.output_kinds import json_like, message_of
 from fedbucket.protocol.consortium.invitations import Invitation
 from fedbucket.protocol.consortium.records import Members, list_member_lists
 from fedbucket.protocol.errors import SettingsError
@@ -144,8 +145,8 @@ def export_cards(cards: Mapping[str, dict[str, Any]], out: Path) -> None:
     for client, card in cards.items():
         out.mkdir(parents=True, exist_ok=True)
         path = out / f"{client}.json"
-        with replacing(path) as file:
-            file.write_text(json.dumps(card, indent=2) + "\n", encoding="utf-8")
+        text = json.dumps(card, indent=2) + "\n"
+        write_file(path, text, json_like("a Terraform card", text))
         click.echo(f"Add {path} to your Terraform cards, and apply.")
 
 
@@ -171,6 +172,5 @@ def write_replies(root: Root, members: Members, parent: str) -> None:
         reply = Invitation(consortium=members.consortium, id=members.id, parent=parent, cloud=card).with_checksum()
         path = Path(f"{client}.reply.json")
         if not path.exists() or path.read_bytes() != reply.to_bytes():
-            with replacing(path) as file:
-                file.write_bytes(reply.to_bytes())
+            write_file(path, reply.to_bytes(), message_of("an earlier reply", reply.format))
             click.echo(f"Send {path} to {client}, which runs: fedbucket join {path} --apply")

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import click
 
+from fedbucket.files import require_replaceable
+from fedbucket.output_kinds import PAGE
 from fedbucket.protocol.settings import read_federation
 from fedbucket.studies.approve.review_sheet import write_draft_sheet
 from fedbucket.ui.cli.terminal import FEDERATION_FILE, plain_errors
@@ -33,5 +35,6 @@ def command(federation: Path, purpose: str | None, coordinator: str | None, out:
             purpose = purpose or draft.study.purpose
             coordinator = coordinator or draft.study.coordinator
         path = out or federation.with_name(f"draft-{draft.name}.html")
+        require_replaceable(path, PAGE)
         write_draft_sheet(path, draft, purpose, coordinator, time.time())
         click.echo(path)

@@ -2,7 +2,6 @@
 
 import shutil
 import sys
-from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -10,9 +9,10 @@ from pathlib import Path
 import click
 
 from fedbucket.client.data import client_source, data_source
-from fedbucket.files import private_scratch, replacing
+from fedbucket.files import private_scratch, replacing, require_replaceable
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.prediction.input_check import InputCheck
+from fedbucket.learners.prediction.output_file import earlier_predictions, require_csv_name
 from fedbucket.learners.prediction.scoring import write_predictions
 from fedbucket.learners.prediction.site_format import complete_declaration, find_client_file, list_unapplied
 from fedbucket.learners.prediction.table_model import AVERAGE_SITE_CODES, TableModel
@@ -83,11 +83,14 @@ def command(
     """
     with plain_errors(after="no predictions were written"), show_reading(sys.stderr), ExitStack() as stack:
         try:
-            _require_safe_output(out, [Path(table), Path(model), settings, client, task])
             table_model = find_table_model(model, federation, settings, task)
             table_model.require_fitted(model)
             study = table_model.federation
             client_file = find_client_file(model, client)  # --client, or else MODEL if that is a client.toml
+            kind = earlier_predictions(keep, _list_tables(table, client_file))
+            if out is not None:
+                require_csv_name(out)
+                require_replaceable(out, kind)
             scratch_setting = read_client(client_file).scratch if client_file else None
             scratch = stack.enter_context(private_scratch(scratch_setting))
 
@@ -114,7 +117,7 @@ def command(
 
             # No ε covers a personalised model, so only the owner may read its predictions.
             is_personalized = table_model.privacy == NOT_COVERED
-            with replacing(out or scratch / "predictions", is_private=is_personalized) as temporary_file:
+            with replacing(out or scratch / "predictions", is_private=is_personalized, kind=kind) as temporary_file:
                 with temporary_file.open("w", encoding="utf-8", newline="") as file:
                     check = write_predictions(table_model, rows, keep, file, is_one_site=client is not None)
                 # The inputs are checked while they are scored. If this raises, `replacing` discards the predictions.
@@ -165,14 +168,12 @@ def _find_baseline_hazard_rows(model: TableModel, client: Path | None, study: st
     return client_source(client.resolve().parent, read_client_for(client, study), scratch / "own")
 
 
-def _require_safe_output(out: Path | None, inputs: Iterable[Path | None]) -> None:
-    """Raise FedbucketError if `out` would overwrite one of the `inputs`, or a model file."""
-    if out is None or not out.is_file():
-        return
-    input_files = [path for path in inputs if path is not None and path.is_file()]
-    is_model_file = out.suffix == ".safetensors"
-    if is_model_file or any(path.samefile(out) for path in input_files):
-        raise FedbucketError(f"--out {out} would overwrite an input or a model: name another file")
+def _list_tables(table: Path | str, client_file: Path | None) -> list[Path]:
+    """Return the table to score, and all tables of the site."""
+    if client_file is None:
+        return [Path(table)]
+    own_tables = read_client(client_file).list_tables().values()
+    return [Path(table), *(client_file.resolve().parent / own.data for own in own_tables if own.data)]
 
 
 def _open_source(table: Path | str, client: Path | None, study: str | None, scratch: Path) -> Source:

@@ -6,6 +6,8 @@ from typing import Any
 
 import click
 
+from fedbucket.files import write_file
+from fedbucket.output_kinds import PAGE
 from fedbucket.reports.content.exact_figures import describe_exact_figures, list_exact_fields, list_exact_round_fields
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.render.text import describe_answer
@@ -39,7 +41,7 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
         else:
             from fedbucket.reports.render.serving import render_recorded  # imports Jinja, which --help does not need
 
-            out.write_text(render_recorded(records), encoding="utf-8")
+            write_file(out, render_recorded(records), PAGE)
             if records.finished:
                 for line in describe_answer(records.result):
                     click.echo(line, err=True)

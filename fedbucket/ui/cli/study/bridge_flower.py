@@ -4,6 +4,8 @@ from pathlib import Path
 
 import click
 
+from fedbucket.files import write_file
+from fedbucket.output_kinds import NOTHING
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.studies.create.bridges import flower_task
 from fedbucket.ui.cli.terminal import plain_errors
@@ -34,8 +36,7 @@ def command(app: str, out: Path) -> None:
         task = flower_task(app, Path("pyproject.toml"))
         if out.exists():
             raise SettingsError(str(out), ["already exists and was not changed: name another file with --out"])
-        with out.open("x", encoding="utf-8", newline="\n") as file:  # never overwrites a task that may have been edited
-            file.write(task)
+        write_file(out, task, NOTHING)  # an earlier task may have been edited
         task_path = Path("..") / out  # as seen from a site's folder; an absolute path stays as it is
         click.echo(f"{out}\n")
         click.echo(_CHOOSE_PRIVACY)

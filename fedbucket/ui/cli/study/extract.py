@@ -10,9 +10,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from fedbucket.client.data import find_query_digest
-from fedbucket.protocol.errors import FedbucketError
+from fedbucket.client.data import find_query_digest, with_any_names
+from fedbucket.files import require_replaceable
+from fedbucket.output_kinds import NOTHING
+from fedbucket.protocol.errors import FedbucketError, OutputRefused
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.stores import exists, open_store
 from fedbucket.protocol.stores.urls import in_bucket, split
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.tables.sql.query import read_query
@@ -53,6 +56,8 @@ def command(sql: Path, out: str | None) -> None:
         target = _choose_target(sql, out)
         database = _ask_for_database()
         earlier_digest = find_query_digest(Path(), target)  # identifies the query of an earlier extract, if any
+        if earlier_digest is None:
+            _require_no_table(target)
         if not database.has_read_only_transactions:
             problem = "this database has no read-only transaction: use an account that may only read"
             echo_notice(Notice("writable-database", problem))
@@ -94,6 +99,18 @@ def _choose_target(sql: Path, out: str | None) -> str:
     if out.endswith("/") or is_bucket or Path(out).is_dir():
         return f"{out.rstrip('/')}/{sql.stem}{_SUFFIX}"
     raise click.BadParameter(f"expected a name that ends in {_SUFFIX}, or a folder that ends in /", param_hint="--out")
+
+
+def _require_no_table(target: str) -> None:
+    """Raise OutputRefused if a file or an object, which is no earlier extract, is in the way."""
+    noun = "an earlier extract"
+    location = in_bucket(target)
+    if location is None:
+        require_replaceable(Path(target), NOTHING._replace(noun=noun))
+        return
+    bucket_url, key = location
+    if exists(with_any_names(open_store(bucket_url)), key):
+        raise OutputRefused(f"{target} exists and is not {noun}, so it is not replaced: choose another name")
 
 
 def _is_cloud_url(url: str) -> bool:
