@@ -44,7 +44,7 @@ def list_flaws(detection: Detection, columns: Sequence[str]) -> list[str]:
 
 
 def list_line_flaws(detection: Detection) -> Iterator[str]:
-    """Yield the totals and the second headers."""
+    """Yield the totals, second headers and second tables."""
     for audit, totals in detection.survey.audit.list_totals(detection.survey.values):
         if totals:
             yield _describe_totals(audit, totals)
@@ -52,6 +52,11 @@ def list_line_flaws(detection: Detection) -> Iterator[str]:
             yield (
                 f"{_locate(audit, audit.other_headers[0])} is a second header that differs from the first, so the "
                 "columns below it may be swapped: save each part as a file of its own, in one folder"
+            )
+        elif audit.other_tables:
+            yield (
+                f"{_locate(audit, audit.other_tables[0])} starts another table, whose lines would count as rows: move "
+                "it to a sheet or a file of its own"
             )
         if audit.has_names_as_values:
             yield (

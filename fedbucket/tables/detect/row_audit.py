@@ -1,19 +1,20 @@
 """Look for the lines of a file that are no records, while its survey reads it. This never runs in a round.
 
-These are totals, a second header, and *asides*: a note in a single cell, or a line of units below the header.
+These are totals, a second header, and the asides that `asides.py` describes.
 """
 
 import math
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.protocol.settings import FileFormat
-from fedbucket.tables.detect.totals import LAST_ROWS, Cell, Numbers, Row, TotalsSearch
-from fedbucket.tables.formats.normalising import is_missing, name_key, parse_day, parse_number
+from fedbucket.tables.detect.asides import is_foreign, is_single_text, list_footnotes
+from fedbucket.tables.detect.totals import LAST_ROWS, Cell, FindLines, Numbers, Row, TotalsSearch
+from fedbucket.tables.formats.normalising import is_missing, name_key, parse_number
 from fedbucket.tables.formats.raw import Line, RawColumn, thousands_mark
 from fedbucket.tables.formats.sources import Origin, RawBlock
 from fedbucket.tables.rows.top_codes import is_top_code
@@ -23,9 +24,7 @@ _MAX_SUMMED_COLUMNS = 24  # half of them at each end
 _HEADER_COLUMNS = 4  # are searched for column names
 _MAX_CANDIDATES = 200  # lines that are examined whole, per block and kind
 _MAX_HEADER_SHARE = 0.2  # of the rows; if more rows hold column names, those are values
-_REPEATED_SHARE = 0.95  # of the rows of a category share their value with another row
 _LEVEL_FACTOR = 2  # a text is a level if it has this many times the rows that seem to be totals
-_MIN_NOTE_COLUMNS = 3  # in a narrower table, a row with one missing value has a single cell
 
 
 class PartAudit:
@@ -35,6 +34,7 @@ class PartAudit:
         other_lines: as in `RawTable`, once the part has been read.
         has_lines: whether the file stores lines, as text and workbooks do, and not columns.
         other_headers: the lines that hold the column names, but not as the header does.
+        other_tables: the lines that head another table, below an empty line.
         last_lines: the last few rows.
     """
 
@@ -45,6 +45,7 @@ class PartAudit:
         self.is_text = bool(block.separator)
         self.rows = 0
         self.other_headers: list[Line] = []
+        self.other_tables: list[Line] = []
         self.last_lines: deque[Line] = deque(maxlen=LAST_ROWS)
         self._header = origin.table.names
         self._positions = {name: origin.positions[name] for name in names if name in origin.positions}
@@ -54,7 +55,7 @@ class PartAudit:
         self.totals = TotalsSearch(len(self._numeric))
         self._name_cells = Counter[str]()  # by column
         self._units: Line | None = None
-        self._single_cells: dict[int, Line] = {}  # by line number
+        self._single_cells: list[Line] = []
 
     def add(self, block: RawBlock, origin: Origin, rows: int) -> None:
         """Examine the next rows."""
@@ -63,12 +64,10 @@ class PartAudit:
         for index, name in enumerate(self._numeric):
             numbers[:, index] = _parse_numbers(block.columns[name], block.separator)
         self.totals.add(numbers, find_lines)
-        last_lines = find_lines(range(rows)[-LAST_ROWS:])
-        self.last_lines += last_lines
+        self.last_lines += find_lines(range(rows)[-LAST_ROWS:])
         if self.has_lines:
             self.other_headers += filter(self._is_header, find_lines(self._find_column_names(block, rows)))
-            without_numbers = np.flatnonzero(np.isnan(numbers).all(axis=1))[:_MAX_CANDIDATES].tolist()
-            self._add_asides([*find_lines(without_numbers), *last_lines], without_numbers[:1] == [0])
+            self._add_text_rows(np.isnan(numbers).all(axis=1), find_lines)
         self.rows += rows
 
     @property
@@ -81,8 +80,9 @@ class PartAudit:
     def list_asides(self, values: Mapping[str, Counter[str]]) -> list[Line]:
         """Return the notes and the line of units. `values` has the survey's counts."""
         counts = {position: values[name] for name, position in self._positions.items()}
-        notes = [line for line in self._single_cells.values() if _is_foreign(line, counts)]
-        notes += self._list_lines_after_gap()
+        notes = [line for line in self._single_cells if is_foreign(line, counts)]
+        if self.has_lines:
+            notes += list_footnotes(self.last_lines, len(self._header), counts)
         lines = {line.number: line for line in [*notes, *filter(None, [self._units])]}
         return [lines[number] for number in sorted(lines)]
 
@@ -120,34 +120,24 @@ class PartAudit:
         names = set(map(name_key, line.filled)).intersection(map(name_key, self._header))
         return len(names) > max(1, len(self._header) / 2)
 
-    def _add_asides(self, lines: Sequence[Line], starts_with_text: bool) -> None:
-        if not self.rows and starts_with_text and self._holds_units(lines[0]):
-            self._units = lines[0]
-        for line in lines:
-            if self._is_single_text(line):
-                self._single_cells[line.number] = line
+    def _add_text_rows(self, lacks_numbers: NDArray[np.bool_], find_lines: FindLines) -> None:
+        """Examine the rows without a number in any column of numbers."""
+        indices = np.flatnonzero(lacks_numbers)[:_MAX_CANDIDATES].tolist()
+        for index, line in zip(indices, find_lines(indices), strict=True):
+            texts = self._list_texts_among_numbers(line)
+            if is_single_text(line, len(self._header)):
+                self._single_cells.append(line)
+            elif self.rows + index == 0 and len(texts) > 1:
+                self._units = line
+            elif texts and len(line.filled) > 1 and not lacks_numbers[index + 1 : index + 2].all():
+                above_title = max(index - 2, 0)  # a title may stand between the empty line and the heading
+                (earlier,) = find_lines([above_title])
+                if line.number - earlier.number > index - above_title:
+                    self.other_tables.append(line)
 
-    def _holds_units(self, line: Line) -> bool:
+    def _list_texts_among_numbers(self, line: Line) -> set[str]:
         cells = [line.cells[self._positions[name]] for name in self._numeric]
-        texts = [cell for cell in cells if not is_missing(cell) and not is_top_code(cell)]
-        return len(texts) > 1 and len(set(texts)) > 1
-
-    def _is_single_text(self, line: Line) -> bool:
-        if len(self._header) < _MIN_NOTE_COLUMNS or len(line.filled) != 1:
-            return False
-        (text,) = line.filled
-        return not is_missing(text) and math.isnan(parse_number(text)) and math.isnan(parse_day(text))
-
-    def _list_lines_after_gap(self) -> Iterator[Line]:
-        """Yield the single cells at the end that an empty line separates from the rows."""
-        trailing: list[Line] = []
-        for line in reversed(self.last_lines):
-            if trailing and trailing[-1].number - line.number > 1:
-                yield from trailing
-                trailing = []
-            if line.number not in self._single_cells:
-                return
-            trailing.append(line)
+        return {cell for cell in cells if not is_missing(cell) and not is_top_code(cell)}
 
 
 class RowAudit:
@@ -189,16 +179,3 @@ def _parse_numbers(cells: RawColumn, separator: str) -> Numbers:
     texts, indices = cells.take(other_rows).distinct()
     numbers[other_rows] = np.array([parse_number(text, thousands) for text in texts])[indices]
     return numbers
-
-
-def _is_foreign(line: Line, counts: Mapping[int, Counter[str]]) -> bool:
-    """Return whether a line's one text is unlike the values of its column. Otherwise it may be a record's name."""
-    position, text = next((position, cell) for position, cell in enumerate(line.cells) if cell.strip())
-    if position not in counts or counts[position][text] > 1:
-        return False
-    values = Counter({value: rows for value, rows in counts[position].items() if value != text and value.strip()})
-    others = list(islice(values, _PROBED_CELLS))
-    are_categories = sum(rows for rows in values.values() if rows > 1) > _REPEATED_SHARE * values.total()
-    are_codes = sum(any(map(str.isdigit, value)) and " " not in value for value in others) > len(others) / 2
-    is_code = any(map(str.isdigit, text)) and " " not in text.strip()
-    return not is_code and (are_categories or are_codes)

@@ -95,6 +95,22 @@ def test_a_reordered_header_is_found(tmp_path, name):
     assert "second header" in flaws
 
 
+@FORMATS
+@pytest.mark.parametrize("title", [[], [["By depot"]]])
+def test_another_table_below_is_found(tmp_path, name, title):
+    summary = [[], *title, ["Depot", "Orders", "Weight"], ["east", 20, 45.5], ["west", 21, 44]]
+    assert "'Depot | Orders | Weight' starts another table" in find_flaws(
+        save(tmp_path / name, [HEADER, *ROWS, *summary])
+    )
+
+
+def test_a_record_with_texts_among_its_numbers_passes(tmp_path):
+    assert (
+        find_flaws(save(tmp_path / "a.csv", [HEADER, *ROWS[:9], ["R9", "east", "lost", "free", None, "no"], *ROWS[9:]]))
+        == ""
+    )
+
+
 def test_rows_that_equal_the_header_do_not_vanish(tmp_path):
     path = save(
         tmp_path / "a.csv", [["smoker", "dead"], *[["smoker", "dead"], ["smoker", "alive"], ["no", "dead"]] * 9]
@@ -224,7 +240,7 @@ def test_notes_and_units_are_declared_for_a_draft(tmp_path, name):
     assert detection.survey.rows == 60
 
 
-@pytest.mark.parametrize("last", [["R99999"], [None, "east"], [None, None, None, None, None, "yes"]])
+@pytest.mark.parametrize("last", [["R99999"], [None, "east"], [None, None, None, None, None, "yes"], ["new", "east"]])
 def test_a_record_with_one_value_is_no_note(tmp_path, last):
     assert detect(declare(save(tmp_path / "a.csv", [HEADER, *ROWS, last]))).survey.rows == 61
 

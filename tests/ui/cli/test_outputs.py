@@ -53,7 +53,12 @@ WRITERS = {
     "client personalize --out": [Writer("client personalize study/clients/a.toml --run runs/study --out {out}")],
     "client run --out": [
         # It serves other studies too, so it only warns. A model in the way makes it choose another folder.
-        Writer(f"client run basel/client.toml --once --out {{out}}", "out", f"cardio.one/{name}", False, (0,))
+        Writer(
+            "client run basel/client.toml --once --out {out}",
+            inside=f"cardio.one/{name}",
+            is_repeatable=False,
+            status_if_kept=(0,),
+        )
         for name in ("federation.json", "model.safetensors")
     ],
     "compare --page": [Writer("compare runs/study runs/other --page {out}", "out.html")],

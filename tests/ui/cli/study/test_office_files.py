@@ -68,7 +68,14 @@ def test_a_skipped_total_and_a_note_give_the_clean_study(tmp_path):
     assert "row 302: 'Total |" in run(tmp_path / "office", "check", client, status=1)
 
 
-@pytest.mark.parametrize("note", [[[None, "Source: sales"]], [[], [None, "provisional"], [None, "* see annex 2"]]])
+@pytest.mark.parametrize(
+    "note",
+    [
+        [[None, "Source: sales"]],
+        [[], [None, "provisional"], [None, "* see annex 2"]],
+        [["Source:", "sales"], ["Checked by", "audit"]],
+    ],
+)
 def test_a_footnote_in_the_site_column_is_no_site(tmp_path, note):
     save(tmp_path / "all.csv", [HEADER, *ROWS, *note])
     output = run(tmp_path, "new", "study", "--from", "all.csv", "--site-column", "depot", *TARGET)
