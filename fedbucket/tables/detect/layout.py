@@ -3,6 +3,7 @@
 `detection.detect` adds the result to the site's *declaration*, the `[file]` section of client.toml.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -174,14 +175,15 @@ def skip_asides(
 ) -> tuple[Source, Survey]:
     """Return the source with the labels of its notes and units in `skip_rows`, and its survey without those lines.
 
-    Nothing changes if one of the labels also starts another row.
+    A label that a record may have too, such as "-", is not declared.
     """
-    asides = [line for part in survey.audit.parts for line in part.list_asides(survey.values)]
-    labels = [line.filled[0] for line in asides]
-    if not labels or any(map(is_missing, labels)):  # a later export could start a record with such a label
+    uses = Counter(line.filled[0] for part in survey.audit.parts for line in part.list_asides(survey.values))
+    shared = {label for label in uses if sum(counts[label] for counts in survey.values.values()) > uses[label]}
+    labels = [label for label in uses if label not in shared and not is_missing(label)]
+    if not labels:
         return source, survey
     other = Source.of(source, source.declared.with_choices(skip_rows=labels))
     other_survey = take_survey(other, select(other), files)
-    if other_survey.rows != survey.rows - len(asides):
+    if other_survey.rows != survey.rows - sum(uses[label] for label in labels):
         return source, survey
     return other, other_survey

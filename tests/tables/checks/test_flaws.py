@@ -245,6 +245,13 @@ def test_a_record_with_one_value_is_no_note(tmp_path, last):
     assert detect(declare(save(tmp_path / "a.csv", [HEADER, *ROWS, last]))).survey.rows == 61
 
 
+def test_a_label_of_records_is_never_declared(tmp_path):
+    rows = [row[1:] for row in ROWS]
+    detection = detect(declare(save(tmp_path / "a.csv", [HEADER[1:], *rows, [], ["east"], ["Checked by sales"]])))
+    assert detection.declared.skip_rows == ("Checked by sales",)
+    assert detection.survey.rows == 61
+
+
 def test_a_note_is_a_flaw_only_where_it_would_be_counted(tmp_path):
     path = save(tmp_path / "a.csv", [HEADER, *ROWS, [], ["Checked by sales"]])
     assert find_flaws(path) == ""
