@@ -124,7 +124,7 @@ def detect(
         # Without a schema, any other column may hold dates, and none has an agreed format.
         date_formats: dict[str, str | None] = {name: None for name in survey.values if name not in numeric_columns}
     else:
-        _detect_encoding(detection, table)
+        _detect_encoding(detection, table, agreed)
         columns = {name: table.columns[name] for name in survey.values if name not in undetected}
         numeric_columns = [name for name, column in columns.items() if column.kind == "numeric"]
         date_formats = {name: column.format for name, column in columns.items() if column.kind == "date"}
@@ -327,12 +327,12 @@ def _day_of_month(text: str, form: str) -> int:
     return date.fromordinal(int(day)).day
 
 
-def _detect_encoding(detection: Detection, table: Table) -> None:
+def _detect_encoding(detection: Detection, table: Table, agreed: Sequence[str]) -> None:
     """Propose a code page under which more of the agreed names and levels appear than under Windows-1252."""
     if detection.declared.encoding or not detection.survey.separator:  # only a text file has a separator
         return
     matches = dict.fromkeys(_ENCODINGS, 0)
-    for text, expected_keys in _list_unmatched_texts(detection, table):
+    for text, expected_keys in _list_unmatched_texts(detection, table, agreed):
         original_bytes = b"".join(map(_recover_original_byte, text))
         for encoding in _ENCODINGS:
             if level_key(original_bytes.decode(encoding, "replace")) in expected_keys:
@@ -343,9 +343,9 @@ def _detect_encoding(detection: Detection, table: Table) -> None:
         detection.is_needed = True
 
 
-def _list_unmatched_texts(detection: Detection, table: Table) -> Iterator[tuple[str, set[str]]]:
+def _list_unmatched_texts(detection: Detection, table: Table, agreed: Sequence[str]) -> Iterator[tuple[str, set[str]]]:
     """Yield each column name and category value that may be wrongly decoded, with the normalised texts it may mean."""
-    missing_keys = {level_key(name) for name in table.columns if name not in detection.survey.values}
+    missing_keys = {level_key(name) for name in agreed if name not in detection.survey.values}
     if missing_keys:
         for name in read_names(detection.source):
             yield name, missing_keys

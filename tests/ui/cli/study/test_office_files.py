@@ -172,6 +172,10 @@ def test_predict_stops_at_a_much_smaller_unit(study, tmp_path):
     assert len(predict(study, path, "--allow-out-of-range")) == 40
 
 
+def test_a_clean_file_with_its_outcome_gets_no_declaration(study):
+    assert "[file]" not in run(study, "predict", "runs/study", save(study / "clean.csv", [HEADER, *NEW_ROWS]))
+
+
 def test_a_folder_to_score_needs_only_the_inputs(study, expected, tmp_path):
     save(tmp_path / "1.csv", [HEADER, *NEW_ROWS[:20]])
     save(tmp_path / "2.csv", [line[:-1] for line in [HEADER, *NEW_ROWS[20:]]])
