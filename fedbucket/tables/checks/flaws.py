@@ -14,6 +14,7 @@ from fedbucket.tables.detect.detection import Detection
 from fedbucket.tables.detect.file_section import toml_value
 from fedbucket.tables.detect.row_audit import PartAudit
 from fedbucket.tables.detect.totals import LAST_ROWS, Row, has_total_word
+from fedbucket.tables.formats.image_folders import has_images
 from fedbucket.tables.formats.normalising import level_key, parse_number
 from fedbucket.tables.formats.raw import Line
 from fedbucket.tables.formats.sources import Part, locate_columns
@@ -89,6 +90,9 @@ def list_copies(detections: Collection[Detection]) -> Iterator[str]:
     """Yield the files and sheets that repeat an earlier one: byte for byte, or in their size and last rows."""
     earlier: dict[tuple[object, ...], list[Part]] = {}
     for detection in detections:
+        path = Path(detection.source)
+        if path.is_dir() and has_images(path):  # equal lines may name different images
+            continue
         for audit in detection.survey.audit.parts:
             last_rows = tuple(tuple(map(level_key, line.filled)) for line in audit.last_lines)
             partitions = tuple(name for name in audit.part.file.parent.parts if "=" in name)  # they are columns too

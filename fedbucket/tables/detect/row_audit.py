@@ -117,8 +117,10 @@ class PartAudit:
         return [] if are_values else found[:_MAX_CANDIDATES].tolist()
 
     def _is_header(self, line: Line) -> bool:
-        names = set(map(name_key, line.filled)).intersection(map(name_key, self._header))
-        return len(names) > max(1, len(self._header) / 2)
+        cells = list(map(name_key, line.cells))
+        names = list(map(name_key, self._header))
+        is_in_order = all(cell in ("", name) for cell, name in zip(cells, names, strict=False))  # it swaps nothing
+        return not is_in_order and len(set(cells).intersection(names)) > max(1, len(names) / 2)
 
     def _add_text_rows(self, lacks_numbers: NDArray[np.bool_], find_lines: FindLines) -> None:
         """Examine the rows without a number in any column of numbers."""

@@ -11,6 +11,7 @@ from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.detect.detection import detect
 from fedbucket.tables.detect.file_summary import summarise_files
 from fedbucket.tables.formats import delimited
+from fedbucket.tables.formats.sources import with_reading
 from fedbucket.tables.schema.sites import Sites
 from tests.support.data.orders import HEADER, TABLE, declare, draw_orders, save, sum_orders
 from tests.support.data.workbooks import rewrite_member, write_workbook, write_xlsx
@@ -109,6 +110,10 @@ def test_a_record_with_texts_among_its_numbers_passes(tmp_path):
         find_flaws(save(tmp_path / "a.csv", [HEADER, *ROWS[:9], ["R9", "east", "lost", "free", None, "no"], *ROWS[9:]]))
         == ""
     )
+
+
+def test_an_equal_header_does_not_stop_a_started_study(tmp_path):
+    assert find_flaws(with_reading(save(tmp_path / "a.csv", [HEADER, *ROWS[:9], HEADER, *ROWS[9:]]), 2)) == ""
 
 
 def test_rows_that_equal_the_header_do_not_vanish(tmp_path):
