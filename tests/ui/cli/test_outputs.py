@@ -139,8 +139,9 @@ def office(tmp_path_factory):
         parties.admit("basel", "lyon")
         parties.parent("start federation.toml --name one --purpose Audit --set rounds=8")
         parties.approve("one", "basel", "lyon")
-        for _ in range(12):
+        for _ in range(18):
             parties.poll("basel", "lyon")
+        assert (folder / "basel/models/cardio.one/model.safetensors").exists()
         (folder / "scripts").mkdir()
         with chdir(folder / "scripts"):
             office.names["script"] = Federation(folder / "scripts").file()
