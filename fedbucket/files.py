@@ -80,7 +80,8 @@ def write_file(path: Path, content: str | bytes, kind: OutputKind | None = None)
 @contextmanager
 def creating_folder(path: Path) -> Iterator[Path]:
     """Yield a temporary folder, which becomes the new folder `path` if the block ends without an error."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    if not path.parent.exists():
+        path.parent.mkdir(parents=True)
     with _drafting(path, staging_folder(path.parent)) as draft:
         draft.mkdir()
         yield draft

@@ -16,12 +16,14 @@
     │   ├── MadeUpRows          a real study was given the made-up rows of a rehearsal
     │   ├── LimitExceeded       a table is beyond a size limit
     │   │   └── ScratchError    the folder for a large table's blocks is full or unusable
+    │   ├── UnclearSheet        several sheets of a workbook may hold the table, or only a hidden one does
     │   ├── BlockLost           a block of a large table is missing or damaged; the next attempt rebuilds it
     │   ├── ClusterError        the site's Dask cluster is unreachable or misconfigured
     │   ├── TooFewRows          a client has too few training rows to split off a validation set
     │   ├── UnreadableInput     an image or text that cannot be embedded
     │   └── UnsupportedModel    a model for which the agreed privacy cannot be guaranteed
     │       └── UnfittableLayer the study cannot fit the model's Standardize
+    ├── OutputRefused           an output would replace another kind of file
     ├── UnusableInput           an estimator cannot use its data or its parameters; also a ValueError
     │   └── FeatureCountError   the input of Standardize has the wrong number of features
     ├── TrainingPaused          training saved a checkpoint before its time ran out; the next invocation resumes it

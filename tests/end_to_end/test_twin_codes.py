@@ -1,7 +1,6 @@
 """Codes such as 250 and 250.0, and dates such as 20240304.0, through the commands of a consortium and a local run."""
 
 import json
-import shutil
 
 import pytest
 
@@ -143,5 +142,5 @@ def test_an_approval_of_either_reading_reads_twins_alike(tmp_path, readings, is_
 def test_new_names_twins_in_a_file(tmp_path):
     parties = Parties(tmp_path)
     (tmp_path / "parent/a.csv").write_text(ROWS.replace("401", "V45"))
-    shutil.copy(tmp_path / "parent/a.csv", tmp_path / "parent/b.csv")
+    (tmp_path / "parent/b.csv").write_text(ROWS.replace("401", "V46"))
     assert "'250' and '250.0' in a.csv" in parties.run("parent", "new first --from a.csv --from b.csv --target died")

@@ -87,20 +87,25 @@ def list_cell_flaws(detection: Detection, columns: Sequence[str], min_share: flo
 
 
 def list_copies(detections: Collection[Detection]) -> Iterator[str]:
-    """Yield the files and sheets that repeat an earlier one: byte for byte, or in their size and last rows."""
+    """Yield the files that repeat an earlier one byte for byte.
+
+    Within one table, a file or a sheet also repeats another if it has as many rows, and the same last rows.
+    """
     earlier: dict[tuple[object, ...], list[Part]] = {}
     for detection in detections:
         path = Path(detection.source)
         if path.is_dir() and has_images(path):  # equal lines may name different images
             continue
+        own_parts = {audit.part for audit in detection.survey.audit.parts}
         for audit in detection.survey.audit.parts:
             last_rows = tuple(tuple(map(level_key, line.filled)) for line in audit.last_lines)
             partitions = tuple(name for name in audit.part.file.parent.parts if "=" in name)  # they are columns too
             alike = earlier.setdefault((audit.rows, last_rows, partitions), [])
             is_evident = audit.has_lines and len(set(last_rows)) == LAST_ROWS
-            original = next((part for part in alike if is_evident or _are_identical(part.file, audit.part.file)), None)
-            if original is not None:
-                yield f"{audit.part} repeats {original}, so those rows would count twice: remove one of them"
+            for part in alike:
+                if (is_evident and part in own_parts) or _are_identical(part.file, audit.part.file):
+                    yield f"{audit.part} repeats {part}, so those rows would count twice: remove one of them"
+                    break
             alike.append(audit.part)
 
 

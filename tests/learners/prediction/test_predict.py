@@ -86,10 +86,10 @@ def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
     in_days = [[row_id, 365 * age, *rest] for row_id, age, *rest in rows(20)]
     table = write_table(tmp_path / "new.csv", in_days)
     out = tmp_path / "out.csv"
-    out.write_text("earlier")
+    out.write_text("prediction\nyes\n")
     assert "'age': 20 of 20 values outside" in cli("predict", trained(), table, "--out", out, status=1).stderr
     assert cli("predict", trained(), table, status=1).stdout == ""
-    assert out.read_text() == "earlier"
+    assert out.read_text() == "prediction\nyes\n"
     assert sorted(tmp_path.iterdir()) == [table, out]
     assert len(run_predict(trained(), table, "--allow-out-of-range")) == 20
     short_table = write_table(table, in_days[:19])

@@ -41,10 +41,10 @@ class Drafts:
         return self.parties.run("parent", f"new study --dictionary codebook.csv {options}", status)
 
     def from_files(self, cells, labels=None, options="--target y", status=0, files=("a", "b")):
-        frame = pd.DataFrame({"x": np.resize(cells, ROWS), "y": np.arange(ROWS) // 7 % 2, "z": np.arange(ROWS) % 41})
+        frame = pd.DataFrame({"x": np.resize(cells, ROWS), "y": np.arange(ROWS) // 7 % 2})
         names = [f"{name}.{'sav' if labels else 'csv'}" for name in files]
-        for name in names:
-            frame = frame[::-1]  # so that the files are not identical
+        for number, name in enumerate(names):
+            frame["z"] = (np.arange(ROWS) + number) % 41  # so that the files are not identical
             if labels:
                 pyreadstat.write_sav(frame, self.folder / name, variable_value_labels={"x": labels})
             else:

@@ -61,7 +61,9 @@ def next_command(output):
 @pytest.mark.lengthy
 def test_many_sites_and_columns_lengthen_neither_output():
     created = run("new", "study", "--from", *write_sites(SITES, columns=40)).stdout
-    assert len(without_notices(created).splitlines()) <= 14
+    without_files, lists = re.subn(r"Read:\n(  .*\n)+", "", without_notices(created))  # one entry for each file
+    assert lists == 1
+    assert len(without_files.splitlines()) <= 14
     assert max(map(len, created.splitlines())) <= 100
     for key in Path("study/clients").glob("*.key"):  # `start` warns if the coordinator still has the sites' keys
         key.unlink()

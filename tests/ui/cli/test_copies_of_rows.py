@@ -131,8 +131,8 @@ def test_table_is_downloaded_only_into_client_scratch(tmp_path, monkeypatch, com
         age = 20 + number % 61
         ill = number % 2
         rows += f"{age},{ill}\n"
-    for name in ("a.csv", "b.csv"):
-        Path(name).write_text(rows)
+    Path("a.csv").write_text(rows)
+    Path("b.csv").write_text(f"{rows}50,0\n")
     run("new", "study", "--from", "a.csv", "b.csv", "--target", "ill", "--model", "glm", "--no-privacy")
     client = Path("study/clients/a.toml")
     client.write_text(f'scratch = "{tmp_path}/own"\n' + client.read_text().replace("../../a.csv", "s3://tables/a.csv"))

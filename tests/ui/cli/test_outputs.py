@@ -22,7 +22,9 @@ from fedbucket.local.simulator import Simulator
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import COMMANDS, load_command, main
 from tests.support.data.orders import HEADER, draw_orders, save
+from tests.support.deployment.finished_client import deploy
 from tests.support.federations.connected import Federation
+from tests.support.learners.table_studies import write_study
 from tests.support.studies.parties import Parties
 
 resource = pytest.importorskip("resource")
@@ -54,8 +56,8 @@ WRITERS = {
     "client run --out": [
         # It serves other studies too, so it only warns. A model in the way makes it choose another folder.
         Writer(
-            "client run basel/client.toml --once --out {out}",
-            inside=f"cardio.one/{name}",
+            "client run site/client.toml --once --out {out}",
+            inside=f"study/{name}",
             is_repeatable=False,
             status_if_kept=(0,),
         )
@@ -99,7 +101,7 @@ def test_every_output_option_is_tried():
 
 
 class Office:
-    """A folder with what each command needs: two runs, a consortium, a study for scripts, a database and an app."""
+    """A folder with what each command needs: runs, a consortium, a study for scripts, a database and an app."""
 
     def __init__(self, folder):
         self.folder = folder
@@ -125,7 +127,6 @@ def office(tmp_path_factory):
             patch.setattr(f"fedbucket.local.{module}.Pool", Simulator)
         patch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
         patch.setattr("fedbucket.ui.cli.client.client_run.log_to_terminal", lambda: None)
-        patch.setattr("fedbucket.ui.cli.operate.parent_run.log_to_terminal", lambda: None)
         # Only an S3 bucket has policies.
         patch.setattr(
             "fedbucket.ui.cli.consortium.admit.s3_policies", lambda _, members: s3_policies("s3://shared", members)
@@ -138,10 +139,12 @@ def office(tmp_path_factory):
         parties.invite()
         parties.admit("basel", "lyon")
         parties.parent("start federation.toml --name one --purpose Audit --set rounds=8")
-        parties.approve("one", "basel", "lyon")
-        for _ in range(18):
-            parties.poll("basel", "lyon")
-        assert (folder / "basel/models/cardio.one/model.safetensors").exists()
+        write_study(folder / "trial", "additive", "binary", count=300)
+        office.run("run trial --no-baselines --out finished/runs/study")
+        shutil.move(folder / "trial", folder / "finished/study")
+        deploy(folder / "finished/runs/study", folder / "site")
+        office.run("client run site/client.toml --once")
+        assert (folder / "site/models/study/model.safetensors").exists()
         (folder / "scripts").mkdir()
         with chdir(folder / "scripts"):
             office.names["script"] = Federation(folder / "scripts").file()
@@ -167,7 +170,7 @@ def locate(writer, folder):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("writer", EVERY_WRITER.values(), ids=EVERY_WRITER)
-def test_another_kind_of_file_is_kept(office, tmp_path, writer, caplog):
+def test_another_kind_of_file_is_kept(office, tmp_path, writer):
     victims = ["a.csv", "site.key", "a.safetensors"]
     victims += [name for name in ("a.parquet", "a.npz", "a.json") if Path(writer.inside or writer.name).suffix in name]
     for number, victim in enumerate(victims):
