@@ -186,3 +186,11 @@ def test_a_model_without_known_inputs_is_compared_layer_by_layer():
     scaled_task = make_task(model=lambda: build(2), data=lambda *_: None)
     (warning,) = warn_of_failing_export(scaled_task)
     assert "layer 0 differ" in warning
+
+
+def test_a_folders_own_readme_is_kept(tmp_path, base):
+    (tmp_path / "adapter").mkdir()
+    (tmp_path / "adapter/README.md").write_text("my project")
+    *_, result = train_and_export(tmp_path, base, next(iter(ON_THE_PUBLISHED_BASE.values())))
+    assert "README.md exists" in result.output
+    assert [file.read_text() for file in (tmp_path / "adapter").iterdir()] == ["my project"]
