@@ -12,7 +12,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import AlreadyExists, CohortUnreadable, NotFound, Refused
 from fedbucket.protocol.listing import list_keys
-from fedbucket.protocol.records import Cohort, Discarded, Receipt, Stop, StoredUpdate
+from fedbucket.protocol.records import Cohort, Discarded, Outcome, Receipt, Stop, StoredUpdate
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.retired import list_retired
 from fedbucket.protocol.stores import Store, exists
@@ -31,7 +31,7 @@ def list_replaced(store: Store, federation: str, round_: int) -> list[str]:
 def discard_if_stopped(store: Store, settings: FederationSettings, round_: int) -> bool:
     """Commit the final model if a stop was requested and the round's frozen cohort cannot be averaged.
 
-    That is so if an update cannot be read, or if the study has a retired method.
+    That is so if an update cannot be read, if the stop has ended its unmasking, or if the study has a retired method.
 
     Returns:
         Whether the round is discarded.
@@ -44,7 +44,7 @@ def discard_if_stopped(store: Store, settings: FederationSettings, round_: int) 
     key = str(keys.Discarded(name, round_))
     if not exists(store, key):
         replaced = tuple(update.key for update in frozen.record.members if not _is_intact(store, update))
-        can_be_averaged = not replaced and not list_retired(settings)
+        can_be_averaged = not replaced and not list_retired(settings) and not _stays_masked(store, name, round_)
         if can_be_averaged or exists(store, str(keys.Model(name, round_ + 1))):
             return False
         with suppress(AlreadyExists):
@@ -65,6 +65,11 @@ def as_discarded(cohort: Cohort, stop: Stop) -> Cohort:
     """Return the void cohort from which a discarded round's model and summary follow. It is never stored."""
     abandoned = True if stop.missing else None
     return cohort.model_copy(update={"members": (), "void": True, "stopped": True, "abandoned": abandoned})
+
+
+def _stays_masked(store: Store, federation: str, round_: int) -> bool:
+    outcome = find(store, str(keys.Outcome(federation, round_)), Outcome)
+    return outcome is not None and outcome.void_because == "stopped"
 
 
 def _list_accepted(store: Store, federation: str, round_: int) -> list[StoredUpdate]:

@@ -59,7 +59,7 @@ from fedbucket.protocol.public import (
     read_settings,
 )
 from fedbucket.protocol.recent import ModelFinder, list_models_near
-from fedbucket.protocol.records import Cohort, Finished, Rejection, Stop
+from fedbucket.protocol.records import Cohort, Finished, Outcome, Rejection, Stop
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.retired import list_retired, require_current_methods
 from fedbucket.protocol.stores import ObjectInfo, Store, exists, put
@@ -177,8 +177,8 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> None:
 def request_stop(store: Store, settings: FederationSettings) -> None:
     """Request the end of a federation: clients stop computing updates, and the next round to close is discarded.
 
-    A cohort that is already frozen is still aggregated. Its clients have already spent their privacy budget, and secure
-    aggregation forbids a second cohort for the same round. `replaced_updates` handles a cohort that cannot be read.
+    A cohort that is already frozen is still aggregated, because its clients have spent their privacy budget. It is
+    discarded as a whole if it cannot be read (`replaced_updates`), or lacks secret shares (`stopped_unmasking`).
     """
     stop = Stop(federation=settings.name, settings_sha256=settings.sha256)
     with suppress(AlreadyExists):  # the first request wins
@@ -492,23 +492,17 @@ def _advance_unmasking(
 
     Until then, the call that is responsible for the cohort sends the unmasking requests.
     """
-    from fedbucket.aggregator.unmasking import (  # imported lazily: needs the extra "secure"
-        freeze_outcome,
-        send_requests,
-    )
+    from fedbucket.aggregator.unmasking import send_requests  # imported lazily: needs the extra "secure"
 
     cohort = frozen.record
     is_responsible = frozen.is_responsibility_of(event_id, parent.time_limit)
     if isinstance(trigger, keys.Receipt) and not is_responsible:
         return False  # the answers have events of their own
-    outcome = freeze_outcome(parent.store, settings, frozen, event_id, parent.cache, trigger)
-    if settings.in_consortium and not cohort.stopped:  # only a consortium's study can be abandoned
-        if outcome is None:
-            if trigger is None:  # this takes a request per client, and a departure has an event of its own
-                abandon_if_blocked(parent.store, settings, cohort.round)
-        elif outcome.record.void_because == "answers":  # too few clients answered the unmasking request
-            silent_clients = sorted(set(settings.roster) - set(outcome.record.answers))
-            abandon_if_blocked(parent.store, settings, cohort.round, silent_clients)
+    outcome = _settle_outcome(parent, settings, frozen, event_id, trigger)
+    if outcome is not None and outcome.record.void_because == "stopped" and not cohort.stopped:
+        _publish_rejections(parent.store, cohort)
+        discard_if_stopped(parent.store, settings, cohort.round)
+        return False
     if outcome is not None:
         return outcome.is_responsibility_of(event_id, parent.time_limit)
 
@@ -518,3 +512,27 @@ def _advance_unmasking(
             parent.store, parent.open_inbox, settings, cohort, parent.cache, parent.tickets, is_first=frozen.is_new
         )
     return False
+
+
+def _settle_outcome(
+    parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort], event_id: str, trigger: Trigger
+) -> Frozen[Outcome] | None:
+    """Return the outcome of a cohort's unmasking, or None while it is undecided. Abandon a study that is blocked."""
+    from fedbucket.aggregator.stopped_unmasking import end_if_stopped  # imported lazily: needs the extra "secure"
+    from fedbucket.aggregator.unmasking import freeze_outcome
+
+    store = parent.store
+    cohort = frozen.record
+    is_sweep = trigger is None  # or the event of a departure. The other calls save the requests for stops.
+    outcome = end_if_stopped(store, settings, cohort, event_id, parent.cache) if is_sweep else None
+    if outcome is None:
+        outcome = freeze_outcome(store, settings, frozen, event_id, parent.cache, trigger)
+    if not settings.in_consortium or cohort.stopped:  # only a consortium's study can be abandoned
+        return outcome
+    if outcome is None and is_sweep:
+        abandon_if_blocked(store, settings, cohort.round)
+        return end_if_stopped(store, settings, cohort, event_id, parent.cache)
+    if outcome is not None and outcome.record.void_because == "answers":  # too few clients sent their shares
+        silent_clients = sorted(set(settings.roster) - set(outcome.record.answers))
+        abandon_if_blocked(store, settings, cohort.round, silent_clients)
+    return outcome

@@ -291,8 +291,18 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
     stop_key = str(keys.Stop(settings.name))
     void_cohort = as_discarded(cohort, Stop.from_bytes(store.read(stop_key), stop_key))
     verdict = _verify_result(store, settings, void_cohort, workers, checks_unmasking=False)
-    replaced = ", ".join(map(repr, discarded.replaced))
-    return replace(verdict, detail=f"discarded by a stop, because {replaced} was replaced or lost; {verdict.detail}")
+    if discarded.replaced:
+        cause = f"{', '.join(map(repr, discarded.replaced))} was replaced or lost"
+        return replace(verdict, detail=f"discarded by a stop, because {cause}; {verdict.detail}")
+    if settings.secure_aggregation is None:
+        return Verdict(round_, "bad", f"{keys.Discarded(settings.name, round_)} names no replaced or lost update")
+
+    from fedbucket.aggregator.diagnostics.verify_outcome import find_stop_discrepancy  # needs the extra "secure"
+
+    problem = find_stop_discrepancy(store, settings, cohort, void_cohort)
+    if problem is not None:
+        return Verdict(round_, "bad", problem)
+    return replace(verdict, detail=f"discarded by a stop, because secret shares were missing; {verdict.detail}")
 
 
 def _verify_result(

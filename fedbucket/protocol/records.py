@@ -155,7 +155,7 @@ class Stop(Message):
 
 
 class Discarded(Document):
-    """`rounds/R/discarded.json`: a stop discards the closed round, since the updates at `replaced` cannot be read."""
+    """`rounds/R/discarded.json`: a stop discards the closed round. The updates at `replaced` cannot be read."""
 
     federation: FederationName
     round: RoundNumber

@@ -133,6 +133,9 @@ def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
     federation.deliver_all()
     has_cohort = federation.cohort(5) is not None
     assert has_cohort == frozen
+    if frozen:
+        for client in "abc":
+            federation.sweep_client(client)  # sends its shares, without which the stop would discard the round
     charges = count_charges(federation)
     cohort = federation.cohort(5)
     plan = Flaky(seed=1, probability=0.02)
@@ -141,7 +144,7 @@ def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
     assert plan.crashed
     assert_stopped_and_verified(federation)
     assert count_charges(federation) == charges
-    if frozen:  # round 5 is already paid for, so it is completed with the same cohort, and round 6 is discarded
+    if frozen:  # round 5 is paid for and can be unmasked, so it is completed with the same cohort, and round 6 is discarded
         assert federation.cohort(5) == cohort
         assert federation.summary(5).averaged == ("a", "b", "c")
     else:

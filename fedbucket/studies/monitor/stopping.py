@@ -1,7 +1,9 @@
 """Stop a study early, on the coordinator's request."""
 
+import time
+
 from fedbucket.aggregator.rounds import Parent, request_stop
-from fedbucket.deployment.self_hosted.parent_loop import finish_stopped
+from fedbucket.aggregator.stopping import finish_stopped
 from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.errors import AccessDenied, NotFound
 from fedbucket.protocol.keys import consortium_of
@@ -24,10 +26,11 @@ def stop_federation(store: Store, name: str, url: str) -> str | None:
     Returns:
         None on success, or the error's message if the caller may request the stop but not commit the model.
     """
-    request_stop(store, read_settings(store, name))
+    settings = read_settings(store, name)
+    request_stop(store, settings)
     default_time_limit = ParentSettings(bucket=url).time_limit
     try:
-        finish_stopped(Parent(store, open_store, default_time_limit), name)
+        finish_stopped(Parent(store, open_store, default_time_limit), settings, event_id=f"stop:{time.time()}")
     except AccessDenied as error:
         return str(error)
     return None
