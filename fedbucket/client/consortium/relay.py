@@ -67,7 +67,7 @@ from fedbucket.protocol.errors import (
 )
 from fedbucket.protocol.failures import collect_failures
 from fedbucket.protocol.listing import list_keys
-from fedbucket.protocol.outages import describe_vanished, is_folder
+from fedbucket.protocol.outages import describe_vanished, is_folder, require_present
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.retired import require_current_methods
@@ -323,7 +323,11 @@ def _send_departure_if_left(member: Member, federation: str, approval: Approval 
     if reason is None:
         return False
     departure = Departure(federation=federation, client=member.id, reason=reason)
-    _create_once(member.open_parent(federation), str(keys.Departure(federation, member.id)), departure.to_bytes())
+    parent = member.open_parent(federation)
+    key = str(keys.Departure(federation, member.id))
+    if not exists(parent, key):
+        require_present(parent, federation)  # nobody would read a departure from a study that has vanished
+        _create_once(parent, key, departure.to_bytes())
     return True
 
 

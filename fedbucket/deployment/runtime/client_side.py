@@ -34,7 +34,8 @@ from fedbucket.protocol.consortium.heartbeats import HeartbeatSender, Trigger
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.probing import ProbeResponder
 from fedbucket.protocol.settings import Agreement, ClientSettings, client_from_environment
-from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.stores import Store, open_store
+from fedbucket.protocol.stores.shared_folder import open_shared
 from fedbucket.protocol.triggers.dispatch import Side
 from fedbucket.protocol.triggers.events import ObjectCreated
 
@@ -75,6 +76,14 @@ def deployed(
     check_device(settings.device, source)
 
     open_bucket = cache(lambda url: open_store(url, settings.identity))
+    open_consortium_bucket = cache(lambda url: open_shared(url, settings.identity))
+
+    def open_parent(agreement: Agreement) -> Store:
+        url = parent_url(agreement, source)
+        if settings.membership_of(keys.consortium_of(agreement.federation) or agreement.federation):
+            return open_consortium_bucket(url)
+        return open_bucket(url)  # a site may wait for the `start` that sets up this bucket
+
     make_pace = pace_of_function if is_function else pace_of_machine
     state = open_state(settings.state, settings.identity)
     access = SiteAccess(
@@ -89,7 +98,7 @@ def deployed(
     )
     return Client(
         settings=settings,
-        open_parent=lambda agreement: open_bucket(parent_url(agreement, source)),
+        open_parent=open_parent,
         inbox=open_bucket(settings.inbox) if settings.inbox is not None else None,
         state=state,
         learn=SiteUpdates(access),

@@ -9,6 +9,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.invitations import Card
 from fedbucket.protocol.consortium.records import MemberEntry, Members, list_member_lists, read_members
 from fedbucket.protocol.errors import AlreadyExists, SettingsError
+from fedbucket.protocol.outages import is_folder
 from fedbucket.protocol.settings import check_identifier, validate
 from fedbucket.protocol.stores import Store, exists
 from fedbucket.protocol.stores.create_only import require_create_only
@@ -54,7 +55,8 @@ def find_consortium(store: Store, name: str | None) -> Members:
     if name is None and len(names) == 1:
         return find_consortium(store, names[0])
     if not names:
-        raise SettingsError(store.url, ["has no consortium: check --parent, or create one with `fedbucket invite`"])
+        checks = "--parent and that the shared folder is mounted" if is_folder(store) else "--parent"
+        raise SettingsError(store.url, [f"has no consortium: check {checks}, or create one with `fedbucket invite`"])
     if name:
         problem = f"has no consortium {name!r}"
     else:

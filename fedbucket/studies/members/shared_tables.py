@@ -12,7 +12,8 @@ from fedbucket.protocol.consortium.records import Members
 from fedbucket.protocol.errors import RequestError, SettingsError, TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, FileFormat, Numeric, Table
-from fedbucket.protocol.stores import Store, open_store
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.shared_folder import open_shared
 from fedbucket.studies.members.membership import find_consortium
 from fedbucket.tables.detect.file_section import toml_value
 from fedbucket.tables.dictionaries.comparison import combine_dictionaries, compare_with_study
@@ -109,7 +110,7 @@ def open_dictionary(source: str | Path, table: str | None = None, consortium: st
         table: the members' offered table, or the resource of a Frictionless data package.
     """
     if isinstance(source, str) and "://" in source:
-        store = open_store(source)
+        store = open_shared(source)
         return read_common_columns(store, find_consortium(store, consortium), table or None)
     if consortium is not None:
         raise RequestError("dictionary", f"expected the shared bucket's URL with a consortium, got the file {source}")

@@ -12,7 +12,7 @@ from fedbucket.client.ledger.without_dp import describe_without_dp
 from fedbucket.protocol.endings import FAILED
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
-from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.stores.shared_folder import open_shared
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.content.decisions import name_own_decision
 from fedbucket.studies.budget.balances import (
@@ -67,7 +67,7 @@ def command(source: str, as_json: bool) -> None:
         raise click.UsageError(f"expected the URL of a shared bucket or a client.toml, got {source!r}")
     with plain_errors():
         if is_bucket:
-            overview = _Overview(list_bucket_studies(open_store(source)))
+            overview = _Overview(list_bucket_studies(open_shared(source)))
         else:
             overview = _read_client(Path(source))
 
