@@ -18,7 +18,7 @@ REASONS: Mapping[str, str] = {
     "void": "three rounds in a row were void",
     "stopped": "the coordinator stopped it, and the last round was discarded",
     "abandoned": "too few sites remained for a quorum, and the last round was discarded",
-    "declined": "a site declined it, or was withdrawn",
+    "declined": "too few sites remained to start it",
     "unapproved": "too few sites approved it in time",
 }
 """Why a federation ended before all its rounds were done."""

@@ -56,4 +56,6 @@ def _describe_group(state: str, clients: Sequence[str]) -> str:
     names = join_first_few(clients, most=8)
     if state == _TOO_LATE:
         return f"started without {names}, which had not answered"
+    if state == _STATES["undecided"]:
+        return f"no answer from {names}"
     return f"{state}: {names}"

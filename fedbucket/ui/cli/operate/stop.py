@@ -3,14 +3,15 @@
 import click
 
 from fedbucket.reports.runs.lookup import parent_bucket
-from fedbucket.studies.monitor.stopping import describe_ending, format_stop_question, stop_federation
+from fedbucket.studies.monitor.stopping import (
+    describe_ending,
+    describe_stop,
+    describe_uncommitted,
+    format_stop_question,
+    stop_federation,
+)
 from fedbucket.ui.cli.naming import PARENT, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import is_interactive, plain_errors
-
-_STOP_PENDING_MESSAGE = (
-    "The aggregator commits the final model at its next sweep. It first completes any round that was already closing. "
-    "`fedbucket status` shows when the study has ended."
-)
 
 
 @click.command(name="stop", cls=NamingCommand)
@@ -20,9 +21,8 @@ _STOP_PENDING_MESSAGE = (
 def command(parent: str, federation: str | None, yes: bool) -> None:
     """End a running study early.
 
-    Sites send no new update, the open round is discarded, and the last aggregated model becomes the final one. A round
-    that has already closed is completed first. Budget that was spent stays spent, and a stopped study cannot be
-    resumed.
+    Sites send no new update. A round that already has all it needs is averaged, and any other is discarded. The last
+    aggregated model becomes the final one. Budget that was spent stays spent, and a stopped study cannot be resumed.
     """
     if "://" not in parent:
         raise click.UsageError("--parent: expected the URL of a shared bucket; for a folder, file:///…")
@@ -40,6 +40,5 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
         access_error = stop_federation(store, name, parent)
         click.echo(f"{name}: stop requested. Sites send no new update.")
         if access_error:
-            click.echo(f"The final model could not be committed from here: {access_error}", err=True)
-        ending = describe_ending(store, name)
-        click.echo(f"{name}: {ending}" if ending else _STOP_PENDING_MESSAGE)
+            click.echo(describe_uncommitted(access_error), err=True)
+        click.echo(f"{name}: {describe_stop(store, name)}")
