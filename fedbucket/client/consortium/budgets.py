@@ -6,7 +6,7 @@ from itertools import product
 
 from fedbucket.client.consortium.approvals import Approval, poll_has_ended
 from fedbucket.client.consortium.member import Member
-from fedbucket.client.ledger.chain import Chain
+from fedbucket.client.ledger.chain import Chain, Charge
 from fedbucket.client.ledger.ledger import Ledger, Spending, charge_for, events_of, read_chains
 from fedbucket.client.ledger.round_account import spending_of
 from fedbucket.client.ledger.shares import share_of_events
@@ -30,7 +30,7 @@ class Cost:
     Attributes:
         spent: the ε of all charges so far.
         committed: the ε of the charges and of the other studies' reservations.
-        after: the ε of the charges, those reservations and all rounds of this study.
+        after: the ε of the charges, those reservations and the rounds of this study that can still be charged.
         affordable_rounds: how many of the study's rounds, from the first, the budget can pay for.
         share: the fraction of the budget that this study takes. It is measured in the μ² of Gaussian DP, which adds up
             over studies. None if this study or another one in the ledger uses DP-SGD or sampled rounds.
@@ -148,23 +148,33 @@ def compute_total_epsilon(client: str, settings: FederationSettings, delta: floa
     return TotalEpsilon(epsilon(events, delta), epsilon_without_masks(events, delta), delta)
 
 
-def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: FederationSettings) -> Cost:
-    """Return a study's effect on a ledger, or on a new one if `ledger` is None. Nothing is written."""
+def estimate_cost(
+    ledger: Ledger | None, budget: Budget, client: str, settings: FederationSettings, round_limit: int | None = None
+) -> Cost:
+    """Return a study's effect on a ledger, or on a new one if `ledger` is None. Nothing is written.
+
+    Args:
+        round_limit: how many rounds, from the first, the client may release; None for all. With 0, only the rounds that
+            it has paid for count.
+    """
     chain = ledger.chain() if ledger else None
     charges = []
     reserved = []  # the charges reserved for other studies
     if chain:
         charges = list(chain.charges.values())
         reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != settings.sha256]
-    paid_rounds = {charge.round for charge in charges if charge.settings_sha256 == settings.sha256}
+    paid = [charge for charge in charges if charge.settings_sha256 == settings.sha256]
+    paid_rounds = {charge.round for charge in paid}
     # The planned charges are never stored, so any digest will do as `previous`.
     planned = [charge_for(spending, previous=settings.sha256) for spending in plan_spending(client, settings, chain)]
 
-    def events_after(rounds: int) -> list[PrivacyEvent]:
-        unpaid = [charge for charge in planned[:rounds] if charge.round not in paid_rounds]
-        return events_of([*charges, *reserved, *unpaid])
+    def list_unpaid(rounds: int | None) -> list[Charge]:
+        return [charge for charge in planned[:rounds] if charge.round not in paid_rounds]
 
-    def epsilon_after(rounds: int) -> float:
+    def events_after(rounds: int | None) -> list[PrivacyEvent]:
+        return events_of([*charges, *reserved, *list_unpaid(rounds)])
+
+    def epsilon_after(rounds: int | None) -> float:
         return epsilon(events_after(rounds), budget.delta)
 
     final_epsilon = epsilon_after(len(planned))
@@ -174,14 +184,14 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
         # That count equals the largest affordable number of rounds.
         round_counts = range(1, len(planned))
         affordable_rounds = bisect_right(round_counts, budget.epsilon, key=epsilon_after)
-    share_after = share_of_events(events_after(len(planned)), budget)
+    share_after = share_of_events(events_after(round_limit), budget)
     share = None
     if share_after is not None:
-        share = share_of_events(events_of(planned), budget)
+        share = share_of_events(events_of([*paid, *list_unpaid(round_limit)]), budget)
     return Cost(
         spent=epsilon(events_of(charges), budget.delta),
         committed=epsilon_after(rounds=0),
-        after=final_epsilon,
+        after=final_epsilon if round_limit is None else epsilon_after(round_limit),
         affordable_rounds=affordable_rounds,
         share=share,
         share_after=share_after,

@@ -26,7 +26,12 @@ from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.studies.approve.local_checks import LocalChecks
 from fedbucket.studies.approve.review import Payment, Review
 from fedbucket.studies.approve.review_notices import list_review_notices, warn_of_custom_code
-from fedbucket.studies.approve.study_text import BRIEF_CODES, describe_agreed_names, describe_level_labels
+from fedbucket.studies.approve.study_text import (
+    BRIEF_CODES,
+    describe_agreed_names,
+    describe_level_labels,
+    describe_outcome,
+)
 from fedbucket.studies.budget.balances import Balance
 from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
 from fedbucket.wording import capitalize_first, count, format_compact, full_stop, join_first_few, series
@@ -150,7 +155,7 @@ def _describe_question(settings: FederationSettings) -> SummaryLine:
     if table is None:
         names = describe_agreed_names(settings, _MAX_NAMED_COLUMNS)
         return SummaryLine("", question, ("The code decides what is read.", *names))  # "": no emphasised start
-    notes = [*_name_columns(table), *describe_level_labels(table, BRIEF_CODES)]
+    notes = [*describe_outcome(table), *_name_columns(table), *describe_level_labels(table, BRIEF_CODES)]
     if table.include:
         notes.append(f"Only rows where {describe_criteria(table.include, table.columns)}.")
     return SummaryLine("", question, tuple(notes))
@@ -256,6 +261,8 @@ def _describe_cost(review: Review, payment: Payment, guarantee_text: str) -> Sum
     if needs_ledger_name:
         budget += f" of {ledger_title}"
 
+    if review.is_over:
+        return _describe_final_cost(payment, budget)._replace(notes=notes)
     if cost.share is None or cost.share_after is None:
         key = f"The total rises to ε = {format_spent(cost.after)}"
         return SummaryLine(key, f" from {format_spent(cost.committed)}; {budget} is {payment.budget.epsilon:g}.", notes)
@@ -264,6 +271,16 @@ def _describe_cost(review: Review, payment: Payment, guarantee_text: str) -> Sum
     else:
         remainder_text = f"leaving {format_left(cost.share_after)}"
     return SummaryLine(f"{format_percent(cost.share)} of {budget}", f", {remainder_text}.", notes)
+
+
+def _describe_final_cost(payment: Payment, budget: str) -> SummaryLine:
+    """Return the line on what a study has cost, once no further round of it can be charged."""
+    cost = payment.cost
+    if cost.share is None or cost.share_after is None:
+        total = f"The total is ε = {format_spent(cost.after)}"
+        return SummaryLine("No further round is charged.", f" {total}; {budget} is {payment.budget.epsilon:g}.")
+    key = f"{format_percent(cost.share)} of {budget} was spent" if cost.share else f"Nothing of {budget} was spent"
+    return SummaryLine(key, f", and {format_left(cost.share_after)} is left. No further round is charged.")
 
 
 def _list_caveats(balance: Balance) -> Iterator[str]:

@@ -95,7 +95,8 @@ def describe_budget(review: Review) -> Iterator[str]:
         )
     if payment.caveat:
         yield f"{capitalize_first(payment.caveat)}."
-    if review.has_finished:
+    if review.is_over:
+        yield "No further round of this study is charged."
         return
     if review.total is not None:
         charge = describe_total_epsilon(review.total, guarantee, has_rows=review.settings.table is not None)
