@@ -138,7 +138,7 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
         text += f"; {outcome} adds up to {cases}"
     else:
         text += f"; {cases} had {outcome}"
-    if table.survival and table.has_only_curves:  # the curves count no later event
+    if table.survival and (table.has_only_curves or is_private):  # only an exact Cox model counts later events
         text += f" by {names.phrase(table.survival.time)} = {format_compact(table.survival.grid[-1])}"
     if names.settings.protects_persons:
         text += ", with each person divided equally among their rows, and incomplete rows not counted"
