@@ -71,7 +71,7 @@ def test_report_distinguishes_hidden_from_missing_rounds():
 
 def test_open_works_with_client_permissions(monkeypatch):
     federation = new_federation().run()
-    monkeypatch.setattr("fedbucket.reports.runs.lookup.open_store", lambda _: view_of(federation, "alder"))
+    monkeypatch.setattr("fedbucket.reports.runs.lookup.open_shared", lambda _: view_of(federation, "alder"))
     run = fedbucket.open("s3://parent", federation="orchard")
     assert run.finished
     assert layout.load(federation.models[-1]).keys() == run.weights().keys()

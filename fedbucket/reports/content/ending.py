@@ -23,6 +23,10 @@ def ending(run: RunFacts) -> str:
         rounds = f"{closed} of {planned} rounds"
     else:
         rounds = count(closed, "round")
+    if run.local_state == "interrupted":
+        return f"Not finished: interrupted after {rounds}"
+    if run.local_state == "scoring":
+        return "Not finished: the rounds are over, and the results are being computed"
     if run.finished is None:
         if closed:
             return f"Not finished: {rounds} so far"
@@ -54,6 +58,8 @@ def format_date(run: RunFacts) -> str:
 
 def explain_no_answer(run: RunFacts) -> str:
     """Return the sentence that a report shows when it has no main result (its "answer") to state."""
+    if run.local_state == "interrupted":
+        return "The run ended before it had its results: `fedbucket run` resumes it."
     if run.hidden_rounds:
         return "Per-round results are not shown: the credentials that made this page cannot read rounds/."
     if not run.rounds:

@@ -136,9 +136,7 @@ def _format_limit(limit: object) -> str:
     return format_compact(limit) if isinstance(limit, float) else str(limit)
 
 
-def describe_protocol(
-    run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any], *, is_local_bucket: bool = False
-) -> Iterator[str]:
+def describe_protocol(run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
     """Yield the sentences on which sites were missing, whether the study ended early, and what the sites shared."""
     yield from _describe_missing_sites(run, summary)
     if run.not_taking_part:
@@ -158,7 +156,7 @@ def describe_protocol(
     if run.stated_privacy.secure_aggregation:
         aggregation_clause = ", by secure aggregation"
     # A deployed study is read from its bucket alone, but so is a local run that has no summary.json yet.
-    is_deployed = run.bucket_only and not is_local_bucket
+    is_deployed = run.bucket_only and not run.local_state
     if is_deployed:
         yield f"Each site kept its records and shared {uploads}{aggregation_clause}."
     else:

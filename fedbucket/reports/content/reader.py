@@ -39,15 +39,10 @@ from fedbucket.wording import capitalize_first, count, join_first_few
 _SMALL_COUNTS = f"{UNSAFE} An exact count from 1 to {LARGEST_UNSAFE} can identify someone, and is unsafe to publish."
 
 
-def read_result(
-    summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] = (), *, is_local_bucket: bool = False
-) -> StudyResult:
+def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] = ()) -> StudyResult:
     """Return the result of a run, from its summary.json and the lines of its rounds.jsonl.
 
     A field that an earlier version did not write is left out of the result.
-
-    Args:
-        is_local_bucket: whether the summary was read from the bucket of a local run, which looks like a deployed one.
 
     Raises:
         InvalidDocument, SettingsError: a field of the summary is damaged.
@@ -95,7 +90,7 @@ def read_result(
             *methods.describe_clipping(settings, clipped_columns),
             *findings.methods,
             *comparison.methods,
-            *methods.describe_protocol(run, settings, summary, is_local_bucket=is_local_bucket),
+            *methods.describe_protocol(run, settings, summary),
             privacy.sentence,
         ),
         privacy=privacy,

@@ -23,13 +23,11 @@ class Recorded:
         summary, rounds: the content of summary.json and the lines of rounds.jsonl, or their equivalent from a bucket.
         scores: the scores of the last model ("federated") and of the constant baseline ("constant"), if measured.
             They are from the common test set or, without one, from all clients' held-out rows.
-        is_local_bucket: whether a local run was read from its bucket, because it has no summary.json yet.
     """
 
     summary: Mapping[str, Any]
     rounds: Sequence[Mapping[str, Any]]
     scores: Mapping[str, Scores]
-    is_local_bucket: bool = False
 
     @property
     def fields(self) -> RunSummary:
@@ -53,7 +51,7 @@ class Recorded:
     @cached_property
     def result(self) -> StudyResult:
         """The report's content: the main result, the tables and plots, and the methods paragraph."""
-        return read_result(self.summary, self.rounds, is_local_bucket=self.is_local_bucket)
+        return read_result(self.summary, self.rounds)
 
     @property
     def title(self) -> str:

@@ -10,11 +10,12 @@ through this schema unchanged, as do the fields of a later version.
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from fedbucket._version import __version__
+from fedbucket.files import replacing
 from fedbucket.learners.results.lenient import as_mapping, as_names, as_number
 from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.protocol.errors import InvalidDocument, RunStopped
@@ -26,6 +27,9 @@ from fedbucket.reports.content.lines import privacy_of
 
 PARENT_BUCKET = "parent bucket"
 """The `source` of a summary that was read from a bucket instead of a run's folder."""
+
+type LocalState = Literal["training", "scoring", "interrupted", "complete"]
+"""How far a local run without summary.json has come. After its last round, it scores its model and the baselines."""
 
 _NULL_AS_EMPTY = BeforeValidator(as_mapping)
 _NULL_AS_DEFAULTS = BeforeValidator(lambda section: section or {})
@@ -139,6 +143,7 @@ class RunSummary(_Section):
     waiting: bool | None = None  # whether the study waits for approvals
     decisions: list[dict[str, Any]] = []
     not_taking_part: _Strings = []
+    local_state: LocalState | None = None  # only for a local run, which has no summary.json
 
     # The run.
     name: str | None = None
@@ -270,4 +275,5 @@ def read_run_summary(path: Path) -> RunSummary:
 
 def write_run_summary(path: Path, summary: RunSummary) -> None:
     text = json.dumps(summary.to_dict(), indent=2, ensure_ascii=False)
-    path.write_text(text + "\n", encoding="utf-8")
+    with replacing(path) as draft:  # the live page reads the file as soon as it exists
+        draft.write_text(text + "\n", encoding="utf-8")

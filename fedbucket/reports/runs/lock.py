@@ -48,6 +48,11 @@ def lock_run(run: RunFolder) -> Iterator[None]:
                 (run.path / _LOCK_FILE).touch()
 
 
+def is_running(run: RunFolder) -> bool:
+    """Return whether a process may be working on the run."""
+    return (run.path / _LOCK_FILE).exists() and not is_interrupted(run)
+
+
 def is_interrupted(run: RunFolder) -> bool:
     """Return whether the run was started, but no process holds its lock now. It may have finished."""
     try:

@@ -127,7 +127,7 @@ def _describe_privacy(recorded: Recorded) -> str:
     privacy = recorded.result.privacy
     run = recorded.run
     assert privacy is not None, "a run's result states its privacy"
-    if recorded.is_local_bucket:  # the bucket does not record which ledgers the run charges
+    if run.local_state:  # the bucket does not record which ledgers the run charges
         return f"{privacy.brief}. {_REHEARSAL}."
     if run.bucket_only:  # read from the parent bucket, not from a local run's folder
         return f"{privacy.brief}."

@@ -92,7 +92,7 @@ class Run:
 
     @property
     def finished(self) -> bool:
-        """Whether the run's final model exists."""
+        """Whether the run has ended and has its results."""
         return self._recorded.finished
 
     @property

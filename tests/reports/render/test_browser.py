@@ -100,6 +100,21 @@ def test_live_page_updates_and_keeps_open_sections(show: Open) -> None:
         assert page.evaluate("document.activeElement.textContent") == "Every round"
 
 
+def test_live_chart_shows_the_first_rounds(show: Open) -> None:
+    summary, rounds = private()
+    accuracies = [0.35, 0.6, 0.8, 0.81, 0.812, 0.813]
+    scored = [line | {"metrics": {"accuracy": value}} for line, value in zip(rounds, accuracies, strict=False)]
+    running = Recorded(summary | {"finished": None, "metrics": {}, "gains": {}}, scored, {})
+    with serve_page(lambda: running) as address:
+        page = show(address)
+        plot = page.locator("#by-round svg.clip").first
+        height = float(plot.get_attribute("height"))
+        dots = [float(dot.get_attribute("cy")) for dot in plot.locator(".dot").all()]
+        page.close()
+    assert len(dots) == len(accuracies)
+    assert all(0 <= y <= height for y in dots)
+
+
 def test_live_page_alerts_when_the_server_stops(browser: Any) -> None:
     summary, rounds = private()
     page = browser.new_page()  # not `show`, because this page logs connection errors to its console

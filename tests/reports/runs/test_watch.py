@@ -162,7 +162,8 @@ def test_without_a_terminal_prints_once_or_refuses(tmp_path: Path, monkeypatch: 
         bucket.create(key, data)
     assert command_output("watch", bucket.url) == "orchard: finished after 3 rounds\n"
     assert "expected a run's folder" in command_output("watch", "nothing", status=1)
-    assert "expected a study in its shared bucket" in command_output("watch", (tmp_path / "empty").as_uri(), status=1)
+    assert "is missing or empty" in command_output("watch", (tmp_path / "empty").as_uri(), status=1)
+    assert "expected a study in its shared bucket" in command_output("watch", "memory://empty", status=1)
 
 
 @pytest.mark.lengthy

@@ -30,7 +30,7 @@ async function update() {
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     const next = page.querySelector("main"); // an error may come as plain text
     if (next) patchNode(main, next);
-    if (!response.ok || page.querySelector("script")) setTimeout(update, pause); // the page of a finished run has no script
+    if (!response.ok || page.querySelector("script[data-pause]")) setTimeout(update, pause); // the page of a finished run has no such script
   } catch {
     main.insertAdjacentHTML("afterbegin", `<p class="missing" role="alert">${ended}</p>`);
   }
