@@ -24,6 +24,19 @@ def test_only_differing_settings_are_listed() -> None:
     assert "train.learning_rate   0.1   0.5" in command_output("compare", "slow", "fast")
 
 
+def test_no_listed_setting_is_equal_or_looks_equal() -> None:
+    for name, epsilon in (("loose", 4.0), ("tight", 2.0)):
+        summary = write_run(name, spent=1.0, privacy=PRIVATE | {"epsilon": epsilon}) / "summary.json"
+        long_inbox = f"gs://inbox-of-the-first-{name}-hospital-in-the-north"
+        summary.write_text(summary.read_text().replace("gs://client-01", long_inbox))
+    _, settings = command_output("compare", "loose", "tight").split("settings that differ\n")
+    table, _ = settings.split("\n\n", 1)
+    assert [row.split() for row in table.splitlines()[1:]] == [
+        ["client.client-01.inbox", "…e-first-loose-hospita…", "…e-first-tight-hospita…"],
+        ["privacy.epsilon", "4.0", "2.0"],
+    ]
+
+
 def test_gain_is_reported_only_on_the_same_test_rows() -> None:
     write_run("one", correct=80)
     write_run("same-rows", correct=90)
