@@ -17,6 +17,6 @@ runs:
     - shell: bash
       run: |
         sudo apt-get update -qq
-        sudo apt-get install -qq -y --no-install-recommends mariadb-server-core mariadb-client-core
+        sudo apt-get install -qq -y --no-install-recommends mariadb-server-core mariadb-client-core poppler-utils
         make tools
         echo "$PWD/.cache/tools/bin" >> "$GITHUB_PATH"
