@@ -26,7 +26,7 @@ from fedbucket.ui.cli.consortium import approve
 from fedbucket.ui.cli.output.compare import format_comparison
 from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.ui.cli.study.start_text import format_proposal
-from fedbucket.ui.console import member as member_pages
+from fedbucket.ui.console import review as review_pages
 from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
 from tests.support.ui.visitor import COUNT, ConsoleUser, finish
 
@@ -68,7 +68,7 @@ def outputs(grove):
     summary |= store_notices(NOTICES)
     word = docx.Document(io.BytesIO(write_document(read_result(summary, rounds), "study")))
     with pytest.MonkeyPatch.context() as patch:
-        for module in (approve, member_pages):
+        for module in (approve, review_pages):
             patch.setattr(module, "run_local_checks", lambda *_: LocalChecks(None, "fits", notices=NOTICES))
         texts = {
             "approve": run("approve", client, "next").stdout,

@@ -7,13 +7,25 @@ from werkzeug.exceptions import HTTPException
 from fedbucket.learners.results.rounding import format_percent
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, NotFound, StoreError
 from fedbucket.protocol.privacy.rounding import format_spent
+from fedbucket.reports.render import wide_tables
 from fedbucket.reports.render.page import keep_whole
 from fedbucket.studies.budget.budget_text import format_epsilon, format_left
-from fedbucket.ui.console import comparison, coordinator, member, new_study, personalization, scoring, study
+from fedbucket.ui.console import (
+    comparison,
+    coordinator,
+    deciding,
+    derived_study,
+    member,
+    new_study,
+    personalization,
+    review,
+    scoring,
+    study,
+)
 from fedbucket.ui.console.guard import Guard
 from fedbucket.ui.console.pages import (
     REQUEST_LIMIT,
-    UPLOAD_MEGABYTES,
+    TOO_LARGE,
     ConsoleUser,
     check_study_name,
     format_day,
@@ -25,7 +37,7 @@ from fedbucket.wording import capitalize_first, full_stop
 _TITLES = {403: "Access refused", 404: "There is no such page", 413: "The file is too large"}
 _EXPLANATIONS = {
     405: "This page can be opened only by submitting a form. Start again from the study's page.",
-    413: f"The console takes up to {UPLOAD_MEGABYTES} MB. `fedbucket predict` scores a file of any size.",
+    413: TOO_LARGE,
     500: "This is a fault in fedbucket. The console's terminal has the details.",
 }
 _TEMPLATE_FUNCTIONS = (keep_whole, format_epsilon, format_left, format_percent, format_spent)
@@ -51,6 +63,7 @@ def create_app(source: str, guard: Guard) -> Flask:
         name_controls=name_controls, day=format_day, sentence=capitalize_first, full_stop=full_stop
     )
     app.jinja_env.globals.update({function.__name__: function for function in _TEMPLATE_FUNCTIONS})
+    app.jinja_env.globals.update(wide_tables=wide_tables)  # for the report's template exhibits.html
     # `name_controls` rewords a command's message to name the console's buttons and boxes instead of flags.
     app.jinja_env.globals.update(name_controls=name_controls)
 
@@ -58,9 +71,9 @@ def create_app(source: str, guard: Guard) -> Flask:
     app.before_request(check_study_name)
     blueprints = [assets, study.pages, comparison.pages]
     if party.is_member:
-        blueprints += [member.pages, scoring.pages, personalization.pages]
+        blueprints += [member.pages, review.pages, deciding.pages, scoring.pages, personalization.pages]
     else:
-        blueprints += [coordinator.pages, new_study.pages]
+        blueprints += [coordinator.pages, derived_study.pages, new_study.pages]
     for pages in blueprints:
         app.register_blueprint(pages, url_prefix=guard.prefix)  # every URL starts with a random token
     app.register_error_handler(HTTPException, _explain_refusal)
@@ -69,7 +82,7 @@ def create_app(source: str, guard: Guard) -> Flask:
     return app
 
 
-@assets.get("/<any('console.css', 'live.js', 'score.js'):file>")
+@assets.get("/<any('console.css', 'address.js', 'live.js', 'score.js'):file>")
 def send(file: str) -> Response:
     """Return the style sheet or a script."""
     mimetype = "text/css" if file.endswith(".css") else "text/javascript"
@@ -80,7 +93,8 @@ def _explain_refusal(error: HTTPException) -> tuple[str, int]:
     status = error.code or 500
     title = _TITLES.get(status, error.name)
     explanation = _EXPLANATIONS.get(status, error.description or "")
-    return render_notice(title, explanation), status
+    name = (request.view_args or {}).get("name") if status == 413 else None  # other names may be invalid
+    return render_notice(title, explanation, name=name), status
 
 
 def _explain_error(error: Exception) -> tuple[str, int]:
@@ -89,7 +103,9 @@ def _explain_error(error: Exception) -> tuple[str, int]:
     if isinstance(error, NotFound):
         return render_notice("Not found", str(error)), 404
     if isinstance(error, StoreError | OSError):
-        advice = "Try again later. If you were recording a decision, the study's page shows whether it was recorded."
+        advice = "Try again later."
+        if request.method == "POST":
+            advice += " If you were recording a decision, the study's page shows whether it was recorded."
         return render_notice("A bucket cannot be reached", str(error), advice, name=name), 503
     if isinstance(error, ConsentRefused):
         return render_notice("This request changed nothing", str(error), name=name), 409

@@ -68,22 +68,28 @@ class CaseResult:
 
 
 def present_case(
-    model: TableModel, names: Names, case: Mapping[str, str], outputs: list[float], explanation: Explanation | None
+    model: TableModel,
+    names: Names,
+    case: Mapping[str, str],
+    outputs: list[float],
+    explanation: Explanation | None,
+    horizon: str | None,
 ) -> CaseResult:
     """Return the content of a case's page.
 
     Args:
         case: the cells as the user typed them, by column.
         outputs: the model's outputs for that case, as in a row of `TableModel.score_block`.
+        horizon: the time up to which a survival model's risk applies.
     """
     if any(map(math.isnan, outputs)):  # for example, a regression cannot take the logarithm of an exposure of 0
         reason = ": a value must be above 0, and a category needs a level that the model has fitted."
         answer = Answer("This case has ", "no prediction", reason)
         return CaseResult(answer, risks=(), explanation=None, drivers=())
-    risks = tuple(_list_risks(model, names, outputs))
+    risks = tuple(_list_risks(model, names, outputs, horizon))
     drivers = tuple(_list_drivers(explanation, names, case)) if explanation else ()
     if risks:
-        answer = _describe_risk(risks)
+        answer = _describe_risk(risks, horizon)
     else:
         answer = _describe_value(model, names, outputs[0])
     return CaseResult(answer, risks, explanation, drivers)
@@ -124,24 +130,26 @@ def describe_accuracy(model: TableModel, names: Names, result: CaseResult | None
     return sections
 
 
-def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterator[Risk]:
+def _list_risks(model: TableModel, names: Names, outputs: list[float], horizon: str | None) -> Iterator[Risk]:
     """Yield the risk up to a survival horizon, that of a binary outcome's event, or each class's probability."""
     averages = model.averages or (None,) * len(outputs)
-    if model.prediction_name == "risk":  # a survival model with a horizon
-        yield Risk(describe_outcome(model, names), outputs[0], averages[0])
+    if horizon:
+        yield Risk(f"{describe_outcome(model, names)} by {horizon}", outputs[0], averages[0])
     # `classes` is empty unless the model is a classifier. Only a binary target has an `outcome_class`: its event.
     for level, probability, average in zip(model.classes, outputs, averages, strict=False):
         if model.outcome_class is None or level == model.outcome_class:
             yield Risk(names.condition(model.table.target, level), probability, average)
 
 
-def _describe_risk(risks: tuple[Risk, ...]) -> Answer:
+def _describe_risk(risks: tuple[Risk, ...], horizon: str | None) -> Answer:
     risk = max(risks, key=lambda candidate: candidate.own)
     percent = format_percent(risk.own)
     if risk.average is None:
         comparison = ""
     else:
         comparison = f", against an average of {format_percent(risk.average)}"
+    if horizon:
+        return Answer(f"By {horizon}, this case’s estimated risk is ", percent, f"{comparison}.")
     if len(risks) == 1:
         return Answer("This case’s estimated risk is ", percent, f"{comparison}.")
     return Answer(f"This case’s highest probability, that of {risk.outcome}, is ", percent, f"{comparison}.")

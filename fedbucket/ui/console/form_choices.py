@@ -10,6 +10,7 @@ repeated group of fields, such as the inclusion criteria.
 import csv
 import io
 from collections.abc import Mapping
+from datetime import date
 from typing import NamedTuple
 
 from werkzeug.datastructures import MultiDict
@@ -20,6 +21,7 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.settings.tables.cohort import Criterion
 from fedbucket.protocol.settings.tables.regression import AUTO, source_column
 from fedbucket.ui.console.study_source import DraftSource
+from fedbucket.ui.console.typed_numbers import format_number
 
 
 class StudyKindChoice(NamedTuple):
@@ -90,7 +92,7 @@ def list_kinds(source: DraftSource) -> dict[str, StudyKindChoice]:
 
 
 def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
-    """Return the fields of a form that starts from the source's own outcome, inputs and criteria."""
+    """Return the fields of a form that starts from the source's own outcome and inputs, and an upload's criteria."""
     schema = source.schema
     positions = {name: str(position) for position, name in enumerate(schema.columns)}
     form = MultiDict({"kind": "count", "privacy": "suggested", "table": source.table_label, "site_effects": AUTO})
@@ -103,9 +105,8 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
         form["grid"] = ", ".join(_format_exactly(time) for time in schema.survival.grid)
     form.setlist("described", list(positions.values()))  # the columns of a baseline table
     form.setlist("inputs", [positions[name] for name in schema.features])
-    for name, criterion in schema.include.items():
-        for sign, value in split_criterion(criterion):
-            form.update({"column": positions[name], "condition": sign, "value": value})
+    if source.earlier is None:  # an earlier study lends its columns, and its criteria only on request
+        form = with_criteria_of(source, form)
 
     _fill_labels(form, schema)
     is_from_study = source.is_whole_study or source.earlier is not None  # and not from an invitation
@@ -119,9 +120,24 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
     return form
 
 
-def _format_exactly(value: object) -> str:
+def with_criteria_of(source: DraftSource, form: MultiDict[str, str]) -> MultiDict[str, str]:
+    """Return the form with the source's inclusion criteria, in place of its own on the same columns."""
+    schema = source.schema
+    positions = {name: str(position) for position, name in enumerate(schema.columns)}
+    replaced = {"", *(positions[name] for name in schema.include)}  # "" is an unused row
+    own_rows = zip(form.getlist("column"), form.getlist("condition"), form.getlist("value"), strict=False)
+    rows = [row for row in own_rows if row[0] not in replaced]
+    for name, criterion in schema.include.items():
+        rows += [(positions[name], sign, value) for sign, value in split_criterion(criterion)]
+    filled = MultiDict(form)
+    for index, field in enumerate(("column", "condition", "value")):
+        filled.setlist(field, [row[index] for row in rows])
+    return filled
+
+
+def _format_exactly(value: float | date) -> str:
     """Format a number or a date without rounding, so that submitting an untouched field changes nothing."""
-    return str(value).removesuffix(".0")
+    return str(value) if isinstance(value, date) else format_number(value)
 
 
 def _fill_labels(form: MultiDict[str, str], schema: Table) -> None:
@@ -180,12 +196,17 @@ def suggest_epsilon(source: DraftSource, kind: str) -> float:
 
 
 def list_events(schema: Table) -> dict[str, tuple[str, str]]:
-    """Return each level of a two-level category as (column, level), keyed by its form value "POSITION:LEVEL_INDEX"."""
+    """Return each level of a two-level category as (column, level), keyed by its form value "POSITION:LEVEL_INDEX".
+
+    The level "" of missing values does not count.
+    """
     events = {}
     for position, (name, column) in enumerate(schema.columns.items()):
-        if isinstance(column, Category) and len(column.levels) == 2:
-            for index in (1, 0):  # the second level is the usual event
-                events[f"{position}:{index}"] = (name, column.levels[index])
+        levels = column.levels if isinstance(column, Category) else ()
+        indices = [index for index, level in enumerate(levels) if level]
+        if len(indices) == 2:
+            for index in reversed(indices):  # the second level is the usual event
+                events[f"{position}:{index}"] = (name, levels[index])
     return events
 
 

@@ -1,8 +1,8 @@
 """The console pages on which the coordinator designs, previews and proposes a table study of any kind.
 
-The study's columns come from a *source*: an earlier study or an uploaded file. The server keeps nothing between pages,
-so each request posts the whole form. A table's *label* is the name under which the members have offered it, or "" for
-the table that they joined with.
+The study's columns come from a *source*: an earlier study or an uploaded file. Each request posts the whole form, and
+the console keeps its last version for the browser's Back. A table's *label* is the name under which the members have
+offered it, or "" for the table that they joined with.
 """
 
 from dataclasses import dataclass
@@ -11,6 +11,7 @@ from typing import Any
 
 from flask import Blueprint, abort, request, url_for
 from werkzeug.datastructures import MultiDict
+from werkzeug.wrappers import Response
 
 from fedbucket.learners.proposals.defaults import can_mask
 from fedbucket.protocol.consortium.offers import Offer, read_offers, select_offers
@@ -19,7 +20,9 @@ from fedbucket.protocol.errors import FedbucketError, RequestError, SettingsErro
 from fedbucket.protocol.keys import study_name
 from fedbucket.protocol.settings import Table, check_identifier
 from fedbucket.protocol.settings.optional_masks import are_masks_optional
-from fedbucket.protocol.stores import Store, open_store
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.shared_folder import open_shared
 from fedbucket.studies.members.membership import find_consortium, list_consortiums
 from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.propose.derivation import read_final_model, read_study
@@ -27,6 +30,7 @@ from fedbucket.studies.propose.preparation import FromDraft, PreparedStudy, prep
 from fedbucket.studies.propose.study_plan import StudyRequest
 from fedbucket.tables.rows.sizes import choose_declared_size
 from fedbucket.ui.console import form_choices, proposals, study_source
+from fedbucket.ui.console.mistakes import describe_mistake
 from fedbucket.ui.console.pages import current_party, read_field, render
 from fedbucket.ui.console.study import explain_no_scoring
 from fedbucket.ui.console.study_form import StudyForm
@@ -53,15 +57,24 @@ class _Consortium:
         return read_offers(self.store, self.members)
 
 
+@dataclass(frozen=True)
+class _PostedForm:
+    source: DraftSource
+    fields: MultiDict[str, str]
+
+
 @pages.get("/new")
 def start() -> str:
     """Show the form for the earlier study with the most columns; without an earlier study, ask for a file."""
-    store = open_store(current_party().source)
+    store = open_shared(current_party().source)
     names = list_consortiums(store)
     is_consortium_known = len(names) == 1 or bool(request.args.get("consortium"))
     if not is_consortium_known:
         return render("choose_consortium.html", consortiums=names)
     consortium = _open_consortium()
+    posted = current_party().kept.find(_PostedForm, request.args.get("form", ""))
+    if posted is not None:
+        return _render_form(consortium, posted.source, posted.fields)
     table_studies = study_source.list_schemas(consortium.studies)
     source = _read_source(consortium)
     if source is None and table_studies:
@@ -82,6 +95,8 @@ def check() -> str | tuple[str, int]:
             page = _render_other_table(consortium)
             if page is not None:
                 return page, 422
+        if read_field("copy_criteria"):
+            return _render_form(consortium, source, form_choices.with_criteria_of(source, request.form))
         # The buttons "Edit", "Add a criterion" and "Add an interaction" lead back to the form.
         if read_field("edit") or read_field("add") or read_field("add_interaction"):
             return _render_form(consortium, source, request.form)
@@ -93,15 +108,18 @@ def check() -> str | tuple[str, int]:
         fields = [(key, value) for key, value in request.form.items(multi=True) if key != "new_name"]
         # `chosen_name` is published. `new_name` is what the user typed, possibly nothing, for a return to the form.
         fields += [("chosen_name", name), ("new_name", read_field("new_name"))]
-        return proposals.render_preview(consortium.store, prepared, (publish_url, edit_url), fields)
+        form_id = proposals.read_form_id()
+        current_party().kept.put(form_id, _PostedForm(source, request.form))
+        form_address = _locate_form(consortium, source, form_id)
+        return proposals.render_preview(consortium.store, prepared, (publish_url, edit_url), form_address, fields)
     except StoreError:
         raise
     except (FedbucketError, ValueError) as error:
-        return _render_form(consortium, source, request.form, proposals.describe_mistake(error)), 422
+        return _render_form(consortium, source, request.form, describe_mistake(error)), 422
 
 
 @pages.post("/new/propose")
-def propose() -> str:
+def propose() -> Response:
     """Publish the study that was shown."""
     consortium = _open_consortium()
     source = _require_source(consortium)
@@ -111,7 +129,7 @@ def propose() -> str:
 
 
 def _open_consortium() -> _Consortium:
-    store = open_store(current_party().source)
+    store = open_shared(current_party().source)
     return _Consortium(store, find_consortium(store, request.values.get("consortium") or None))
 
 
@@ -139,12 +157,20 @@ def _render_form(
     error: str | None = None,
 ) -> str:
     """Return the form's page, with the values in `form` or else the defaults. Without a source, it asks for one."""
-    values = {"members": consortium.members, "schemas": study_source.list_schemas(consortium.studies), "error": error}
+    form_id = proposals.read_form_id()
+    values = {
+        "address": _locate_form(consortium, source, form_id),
+        "members": consortium.members,
+        "schemas": study_source.list_schemas(consortium.studies),
+        "error": error,
+    }
     if source is None:
         return render("new_study.html", source=None, **values)
     if form is None:
         form = form_choices.fill_defaults(source)
         form.setlist("included", list(consortium.members.signing_keys))  # the ids of all members
+    if request.method == "POST":
+        current_party().kept.put(form_id, _PostedForm(source, form))
 
     validatable_studies = []
     for details in consortium.studies:
@@ -156,6 +182,8 @@ def _render_form(
         "new_study.html",
         source=source,
         form=form,
+        form_id=form_id,
+        earlier_criteria=describe_criteria(source.schema.include) if source.earlier else None,
         choices=form_choices,
         offers=consortium.offers,
         models=validatable_studies,
@@ -163,6 +191,12 @@ def _render_form(
         interactions=list(interactions),
         **values,
     )
+
+
+def _locate_form(consortium: _Consortium, source: DraftSource | None, form_id: str) -> str:
+    """Return the URL that shows a form as it was last posted, or else with the source's defaults."""
+    study = source.earlier.name if source and source.earlier else None
+    return url_for("new_study.start", consortium=consortium.members.consortium, source=study, form=form_id)
 
 
 def _suggest_name(consortium: _Consortium) -> str:

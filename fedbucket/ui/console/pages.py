@@ -7,8 +7,9 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from flask import abort, current_app, g, render_template, request, url_for
+from flask import abort, current_app, g, redirect, render_template, request, url_for
 from markupsafe import escape
+from werkzeug.wrappers import Response
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused
@@ -17,11 +18,17 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import open_federation
 from fedbucket.reports.runs.lookup import parent_bucket
+from fedbucket.ui.console.kept import Kept
 from fedbucket.ui.console.reading import Memory
 
 UPLOAD_MEGABYTES = 20
 UPLOAD_LIMIT = UPLOAD_MEGABYTES * 10**6
 REQUEST_LIMIT = UPLOAD_LIMIT + 2**16  # bytes: an upload, and room for the form's other fields
+UPLOAD_ROWS = 100_000
+TOO_LARGE = (
+    f"The console takes up to {UPLOAD_MEGABYTES} MB and {UPLOAD_ROWS:,} rows. "
+    "`fedbucket predict` scores a file of any size."
+)
 
 # Messages are written for the command line. These replacements name the console's buttons and boxes instead of flags.
 _CONSOLE_WORDING = {
@@ -29,10 +36,12 @@ _CONSOLE_WORDING = {
     r"run `fedbucket withdraw`": "choose Withdraw on its page",
     r"\. Pass theirs with --fingerprint": "",
     r"`fedbucket approve --show` prints for them": "their own console or `fedbucket approve --show` shows them",
-    r"pass it as --client": "tick its box in the upload form",
+    r"\[file\] of (.*) is not applied: pass it as --client": r"The format in \1 is not applied: tick its box",
     r"review it with `fedbucket approve [^`]* --confirm-table`": "confirm it in the study's review",
     r"run `fedbucket withdraw client.toml [^`]*`": "choose Withdraw on the study's page",
     r"run `fedbucket approve --decline`": "decline it on its page",
+    r" To accept a changed table, add --confirm-table\.": "",
+    r"Open a separate ledger for it with --other-budget EPSILON": "Grant one in its review",
     r"add --allow-weaker": "accept the weaker protection",
     r"it follows from --\w+": "it follows from the form",
     r"add --set ": "add the setting ",
@@ -55,11 +64,13 @@ class ConsoleUser:
         source: a member's client.toml, or the URL of the coordinator's parent bucket.
         changing: a lock for changes, so that the second request of a double click finds the first one's result.
         memory: the cache of immutable data from the previous overview.
+        kept: the results of checks and decisions, and the forms that were posted.
     """
 
     source: str
     changing: Lock = field(default_factory=Lock)
     memory: Memory = field(default_factory=Memory)
+    kept: Kept = field(default_factory=Kept)
 
     @property
     def is_member(self) -> bool:
@@ -121,6 +132,11 @@ def render_document(template: str, /, **values: Any) -> str:
 def render_notice(title: str, *paragraphs: str, name: str | None = None) -> str:
     """Return a page with a short message, and a link back to the study `name`."""
     return render("notice.html", title=title, paragraphs=paragraphs, name=name)
+
+
+def see_page(endpoint: str, /, **values: Any) -> Response:
+    """Return a redirect that the browser follows with a GET, so that Back and Reload do not repeat a change."""
+    return redirect(url_for(endpoint, **values), 303)
 
 
 def show_document(html: str, name: str) -> str:

@@ -1,9 +1,11 @@
-"""Shared steps of the coordinator's forms: reading further settings, wording errors, the preview, and publishing."""
+"""Shared steps of the coordinator's forms: reading further settings, the preview, and publishing."""
 
+import secrets
 from collections.abc import Sequence
 from typing import Any
 
 from flask import request
+from werkzeug.wrappers import Response
 
 from fedbucket.protocol.consortium.records import list_studies
 from fedbucket.protocol.errors import RequestError, SettingsError
@@ -21,42 +23,16 @@ from fedbucket.studies.propose.changes import SettingChange, parse_value
 from fedbucket.studies.propose.duration import describe_delays
 from fedbucket.studies.propose.initial_weights import find_origin, warn_of_trained_weights
 from fedbucket.studies.propose.preparation import PreparedStudy
-from fedbucket.ui.console.pages import current_party, read_field, render, render_notice, require_shown
+from fedbucket.ui.console.pages import current_party, read_field, render, require_shown, see_page
 from fedbucket.ui.console.surveys import survey_bucket
+from fedbucket.ui.console.typed_numbers import is_fraction, parse_number
 
-_FORM_LABEL_BY_FIELD = {
-    "by": "Compare groups by",
-    "column": "Column of predictions",
-    "described": "Describe",
-    "epsilon": "ε",
-    "event": "Outcome or event",
-    "event_rate": "Expected share with the outcome",
-    "grid": "Estimate at",
-    "group": "Compare groups by",
-    "include": "Include only rows where",
-    "included": "Members",
-    "is_private": "Privacy",
-    "kind": "Kind of study",
-    "references": "Outcome or event",
-    "score": "Published score",
-    "source": "Columns from",
-    "target": "Outcome",
-    "time": "Follow-up time",
-    "upload": "Invitation or draft",
-}
+_FORM_ID_BYTES = 9
 
 
-def describe_mistake(error: Exception) -> str:
-    """Return the message of an error from preparing a study, with field names replaced by the form's labels."""
-    if isinstance(error, RequestError):
-        message = f"{_label(error.field)}: {error.problem}"
-        related_labels = [_label(field) for field in error.related if field != error.field]
-        if related_labels:
-            message += f" (see {', '.join(related_labels)})"
-        return message
-    if isinstance(error, SettingsError):
-        return "\n".join(error.problems)
-    return str(error)
+def read_form_id() -> str:
+    """Return the key under which the requested form is kept. A form that is opened afresh gets a new one."""
+    return request.values.get("form") or secrets.token_urlsafe(_FORM_ID_BYTES)
 
 
 def read_other_settings(lines: Sequence[str]) -> dict[str, Any]:
@@ -69,7 +45,8 @@ def read_other_settings(lines: Sequence[str]) -> dict[str, Any]:
         if not equals:
             raise RequestError("other_settings", f"expected SETTING=VALUE, such as round.deadline=2h, got {line!r}")
         path = path.strip()
-        parsed = parse_value(value.strip())
+        value = value.strip()
+        parsed = parse_number("other_settings", value) if is_fraction(value) else parse_value(value)
         earlier_value = changes.get(path, parsed)
         if earlier_value != parsed:  # a setting may be repeated only with the same value
             raise RequestError("other_settings", f"{path} is given twice, as {changes[path]} and as {parsed}")
@@ -95,6 +72,7 @@ def render_preview(
     store: Store,
     prepared: PreparedStudy,
     addresses: tuple[str, str],
+    form_address: str,
     fields: Sequence[tuple[str, str]],
     changes: Sequence[SettingChange] | None = None,
 ) -> str:
@@ -102,6 +80,7 @@ def render_preview(
 
     Args:
         addresses: two URLs to which the page can post `fields`. The first publishes the study, the second edits it.
+        form_address: the URL that shows the filled form. Back and Reload lead there.
         fields: the submitted form's names and values, which the page repeats as hidden fields.
         changes: for a study that is based on an earlier one, the settings that differ.
     """
@@ -132,18 +111,18 @@ def render_preview(
         is_weaker=any(notice.code == "weaker-protection" for notice in prepared.notices),
         facts=proposing.list_facts_to_confirm(settings),
         addresses=addresses,
+        address=form_address,
         fields=hidden_fields,
     )
 
 
-def publish_previewed(store: Store, prepared: PreparedStudy) -> str:
+def publish_previewed(store: Store, prepared: PreparedStudy) -> Response:
     """Publish a study if it matches the preview and the required boxes are ticked. A repeat changes nothing."""
     settings = prepared.settings
     require_shown(settings.name, settings.sha256)
     prepared.check_protection(allow_weaker=bool(read_field("allow_weaker")))
     proposing.publish(store, settings, prepared.model, find_origin(store, prepared))
-    next_step = f"It starts when its members have approved it: {', '.join(settings.roster)}."
-    return render_notice(f"{settings.name} is proposed", next_step, name=settings.name)
+    return see_page("coordinator.show_proposed", name=settings.name)
 
 
 def _add_to_spending(settings: FederationSettings, studies: Sequence[StudyDetails]) -> TableSpending | None:
@@ -153,7 +132,3 @@ def _add_to_spending(settings: FederationSettings, studies: Sequence[StudyDetail
         if spending.table == table_name:
             return spending
     return None
-
-
-def _label(field: str) -> str:
-    return _FORM_LABEL_BY_FIELD.get(field, field.replace("_", " ").capitalize())

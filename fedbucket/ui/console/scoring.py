@@ -9,12 +9,11 @@ import math
 import re
 from base64 import b64encode
 from dataclasses import replace
-from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from flask import Blueprint, abort, request
+from flask import Blueprint, abort, request, url_for
 
 from fedbucket.aggregator.summary import VOID_ROUNDS
 from fedbucket.client.data import client_source
@@ -23,17 +22,16 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.prediction.hidden_ranges import is_hidden
 from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.scoring import write_predictions
-from fedbucket.learners.prediction.site_format import complete_declaration, list_unapplied
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import decimals_for
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.endings import DISCARDING, REASONS
-from fedbucket.protocol.errors import FedbucketError, NotFound, TaskError
+from fedbucket.protocol.errors import FedbucketError, NotFound, RequestError, TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import FINAL, final_reason, open_model, read_settings
-from fedbucket.protocol.settings import Category, FederationSettings, read_client
+from fedbucket.protocol.settings import Category, FederationSettings, Numeric, read_client
 from fedbucket.protocol.settings.file_format import FileFormat
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.protocol.stores import ANY_SIZE, Store
@@ -45,9 +43,21 @@ from fedbucket.tables.formats.sources import Source, with_reading
 from fedbucket.tables.rows.columns import parse_block
 from fedbucket.tables.rows.parsing import read_blocks_to_score
 from fedbucket.ui.console.case import CaseResult, describe_accuracy, describe_outcome, present_case
-from fedbucket.ui.console.pages import UPLOAD_LIMIT, UPLOAD_MEGABYTES, current_party, read_field, render
+from fedbucket.ui.console.mistakes import describe_mistake
+from fedbucket.ui.console.pages import (
+    TOO_LARGE,
+    UPLOAD_LIMIT,
+    UPLOAD_MEGABYTES,
+    UPLOAD_ROWS,
+    current_party,
+    read_field,
+    render,
+)
 from fedbucket.ui.console.personalization import locate_own_model
 from fedbucket.ui.console.study import explain_no_scoring
+from fedbucket.ui.console.typed_numbers import format_number, parse_number, parse_positive
+from fedbucket.ui.console.upload_format import list_format_fields, open_upload
+from fedbucket.ui.console.upload_limits import Predictions
 from fedbucket.ui.console.uploads import open_scratch_file
 
 pages = Blueprint("scoring", __name__)
@@ -80,12 +90,13 @@ def score_table(name: str) -> str | tuple[str, int]:
         if path.stat().st_size > UPLOAD_LIMIT:
             abort(413)
         try:
-            rows, notes = _open_upload(path, model)
-            predictions, check = _score(_at_horizon(model, scratch), rows, copied_columns)
+            rows, notes = open_upload(path, model)
+            model = _at_horizon(model, scratch)
+            predictions, check = _score(model, rows, copied_columns)
             if not read_field("allow_out_of_range"):
                 check.require_matching_values(str(path), _OUT_OF_RANGE_CHECKBOX)
         except (FedbucketError, ValueError) as error:
-            return _render_forms(name, model, str(error).replace(str(path), upload.filename)), 422
+            return _render_forms(name, model, describe_mistake(error).replace(str(path), upload.filename)), 422
     return _render_scores(name, model, predictions, check, notes)
 
 
@@ -93,7 +104,10 @@ def score_table(name: str) -> str | tuple[str, int]:
 def score_case(name: str) -> str | tuple[str, int]:
     """Score the typed case as a table of one row, and show its risk beside the form."""
     model = _open_model(name)
-    case = _read_case(model)
+    try:
+        case = _read_case(model, _read_names(name))
+    except RequestError as error:
+        return _render_forms(name, model, str(error)), 422
     if not any(case.values()):
         return _render_forms(name, model, "Every field of the case is empty: fill in at least one."), 422
     with private_scratch(_find_scratch()) as scratch, open_scratch_file(scratch, "case.csv") as path:
@@ -102,7 +116,7 @@ def score_case(name: str) -> str | tuple[str, int]:
         try:
             return _render_case(name, _at_horizon(model, scratch), case, Source.of(path, _CASE_FORMAT))
         except (FedbucketError, ValueError) as error:
-            return _render_forms(name, model, str(error).replace(str(path), "The case")), 422
+            return _render_forms(name, model, describe_mistake(error).replace(str(path), "The case")), 422
 
 
 def _read_suffixes(file_name: str) -> str:
@@ -183,26 +197,8 @@ def _describe_defects(settings: FederationSettings, completed_rounds: int) -> st
     return " and ".join(defects) or "may be unfinished"
 
 
-def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
-    """Return the uploaded table with its file format, declared in client.toml or detected, and notes on that format."""
-    party = current_party()
-    read_for_study = partial(read_client_for, federation=model.federation)
-    client_file = None
-    file_format = None
-    if read_field("own_format"):  # the user says that the upload is written like the site's own data
-        client_file = party.client_file
-        file_format = read_for_study(client_file).file
-    # Warn if client.toml declares a file format that is not applied to this upload.
-    notes = list_unapplied(party.source, client_file, model.table, read_for_study)
-    source = with_reading(Source.of(path, file_format), model.reading_version)
-    rows, detection_note = complete_declaration(source, model.table)
-    if detection_note:
-        notes.append(detection_note)
-    return rows, notes
-
-
-def _read_case(model: TableModel) -> dict[str, str]:
-    """Return the typed cells by column.
+def _read_case(model: TableModel, names: Names) -> dict[str, str]:
+    """Return the typed cells by column, with a point in each number; raises RequestError.
 
     The form refers to columns and levels by position, because escaping their names for a page can alter them.
     """
@@ -214,6 +210,8 @@ def _read_case(model: TableModel) -> dict[str, str]:
             if cell not in levels:
                 abort(400, f"Choose a value of {name}.")
             cell = levels[cell]
+        elif isinstance(column, Numeric) and cell:
+            cell = f"{parse_number(names.label(name), cell):.15g}"
         case[name] = cell
     return case
 
@@ -223,20 +221,35 @@ def _at_horizon(model: TableModel, scratch: Path) -> TableModel:
 
     A model that was fitted without DP needs the member's own table for its baseline hazard.
     """
-    horizon = read_field("horizon")
-    if not horizon:
+    horizon = _read_horizon()
+    if horizon is None:
         return model
     path = current_party().client_file
     client = read_client_for(path, model.federation)
     baseline_rows = None
     if model.needs_own_rows:
         baseline_rows = client_source(path.resolve().parent, client, scratch / "own")
-    return model.at_horizon(float(horizon), baseline_rows)
+    return model.at_horizon(horizon, baseline_rows)
+
+
+def _read_horizon() -> float | None:
+    return parse_positive("horizon", read_field("horizon")) if read_field("horizon") else None
+
+
+def _describe_horizon(model: TableModel, names: Names) -> str | None:
+    """Return the time up to which a survival model's risks apply, such as "months = 36"; None for other predictions."""
+    horizon = _read_horizon() if model.prediction_name == "risk" else None
+    if horizon is None or model.table.survival is None:
+        return None
+    time = model.table.survival.time
+    return f"{names.phrase(time)} = {horizon:.15g} {names.unit(time) or ''}".rstrip()
 
 
 def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, InputCheck]:
     """Return the predictions as CSV text with the columns `keep` copied in, and the check of the input values."""
-    predictions = io.StringIO(newline="")
+    horizon = _read_horizon()
+    survival = model.table.survival
+    predictions = Predictions((survival.time, f"{horizon:.15g}") if survival and horizon else None)
     check = write_predictions(model, rows, keep, predictions)
     return predictions.getvalue(), check
 
@@ -249,7 +262,8 @@ def _render_case(name: str, model: TableModel, case: dict[str, str], source: Sou
     row = parse_block(model.table.features, input_cells)
     outputs_by_row = model.score_parsed(row, model.start_input_check())
     outputs = outputs_by_row[0].tolist()
-    case_result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
+    names = _read_names(name)
+    case_result = present_case(model, names, case, outputs, model.explain_row(row), _describe_horizon(model, names))
     encoded = b64encode(predictions.encode()).decode()  # for the page's download link
     return _render_forms(name, model, case_result=case_result, warnings=check.list_notes(), encoded=encoded)
 
@@ -285,11 +299,16 @@ def _render_forms(
     return render(
         "score.html",
         name=name,
+        address=_locate_forms(name),
         model=model,
+        format_fields=list_format_fields(model.table),
+        default_horizon=format_number(model.table.survival.grid[-1]) if model.table.survival else None,
         has_own_format=read_client_for(current_party().client_file, name).file not in (None, FileFormat()),
         ranges=_find_known_ranges(model),
         limit=UPLOAD_LIMIT,
         megabytes=UPLOAD_MEGABYTES,
+        most_rows=UPLOAD_ROWS,
+        too_large=TOO_LARGE,
         error=error,
         is_own=_wants_own_model(),
         has_own_model=locate_own_model(name).is_file(),
@@ -306,7 +325,10 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
     """Return a page with the first rows of the CSV text `predictions`, and all of it embedded as a download."""
     reader = csv.reader(io.StringIO(predictions, newline=""))
     head = next(reader)
-    output_count = len(model.classes) or 1  # each row ends with the classes' probabilities, or with one value
+    names = _read_names(name)
+    horizon = _describe_horizon(model, names)
+    # Each row ends with the classes' probabilities, with a risk and its horizon, or with one value.
+    output_count = len(model.classes) or (2 if horizon else 1)
     preview = []
     for row in islice(reader, _PREVIEW_ROWS):
         leading_cells = row[:-output_count]
@@ -318,7 +340,10 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
     return render(
         "scores.html",
         name=name,
+        address=_locate_forms(name),
         model=model,
+        outcome=describe_outcome(model, names),
+        horizon=horizon,
         is_own=_wants_own_model(),
         head=head,
         rows=preview,
@@ -326,6 +351,11 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
         warnings=[*notes, *model.warnings, *check.list_notes(), *check.summarise_usual()],
         encoded=b64encode(predictions.encode()).decode(),
     )
+
+
+def _locate_forms(name: str) -> str:
+    """Return the address of a page with predictions. It shows the empty forms, because no row is kept."""
+    return url_for("scoring.forms", name=name, model="own" if _wants_own_model() else None)
 
 
 def _find_scratch() -> str | None:

@@ -10,14 +10,16 @@ from threading import Event, Thread
 from typing import Any
 
 from waitress import wasyncore
+from waitress.channel import HTTPChannel
 from waitress.server import create_server
 
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.ui.console.app import create_app
 from fedbucket.ui.console.guard import Guard
-from fedbucket.ui.console.pages import REQUEST_LIMIT
 
 _LOOPBACK = "127.0.0.1"
+# The server itself refuses a longer request unread, and without a page. A shorter one gets the console's explanation.
+LONGEST_REQUEST = 500 * 10**6  # bytes
 _TICK_SECONDS = 0.2  # how often the server checks whether it should stop
 
 
@@ -63,7 +65,7 @@ def serve_console(source: str, port: int = 0, origin: str | None = None) -> Iter
     logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # it warns whenever a request waits for a thread
     channels: dict[int, Any] = {}  # waitress registers its open sockets here, by file descriptor
     # With `ident=None`, responses have no Server header.
-    server = create_server(app, map=channels, sockets=[listener], max_request_body_size=REQUEST_LIMIT, ident=None)
+    server = create_server(app, map=channels, sockets=[listener], max_request_body_size=LONGEST_REQUEST, ident=None)
     stopping = Event()
 
     def answer_requests() -> None:
@@ -78,4 +80,7 @@ def serve_console(source: str, port: int = 0, origin: str | None = None) -> Iter
         stopping.set()
         thread.join()
         server.task_dispatcher.shutdown()
+        for channel in list(channels.values()):
+            if isinstance(channel, HTTPChannel):
+                channel.handle_close()  # unlike `close`, this also closes the temporary file of a large page
         wasyncore.close_all(channels)

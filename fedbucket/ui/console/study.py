@@ -29,6 +29,7 @@ from fedbucket.studies.approve.study_text import describe_study
 from fedbucket.studies.members.member_access import is_waiting, open_member, read_own_decision, study_store
 from fedbucket.studies.monitor.overview import StudyDetails, describe_rejections, read_details, read_own_part
 from fedbucket.studies.monitor.status_text import describe_void_rounds, list_notes, name_state
+from fedbucket.studies.monitor.study_state import derive_state
 from fedbucket.studies.propose.start import count_initial_weights
 from fedbucket.ui.console.client_health import ClientState, describe_client
 from fedbucket.ui.console.pages import current_party, render, render_document, show_document
@@ -143,7 +144,8 @@ def _read_progress(name: str) -> dict[str, Any]:
     return {
         "settings": settings,
         "status": status,
-        "entry": details.study,
+        "state": derive_state(status),
+        "result": details.study.result,
         "client_state": client_state,
         "notes": [*list_notes(status), *describe_rejections(rejected_updates), *_describe_progress(view)],
         "standings": {

@@ -7,7 +7,6 @@ The form refers to columns and levels by position, because escaping them for a p
 mistake in the form raises `RequestError`.
 """
 
-import math
 import tomllib
 from collections.abc import Callable, Mapping
 from copy import deepcopy
@@ -41,6 +40,7 @@ from fedbucket.ui.console.form_choices import (
     suggest_epsilon,
 )
 from fedbucket.ui.console.study_source import DraftSource
+from fedbucket.ui.console.typed_numbers import format_number, parse_number, parse_numbers, parse_positive
 
 _REGRESSION_SETTINGS_WITHOUT_FIELD = ("ridge", "robust", "ties")
 
@@ -84,6 +84,8 @@ class StudyForm:
     @property
     def event_rate(self) -> float | None:
         """The expected share of rows with the outcome, which only the forecast reads."""
+        if self.kind not in {"odds", "survival"}:  # the other kinds hide the field
+            return None
         percent = self._read_number("event_rate")
         if percent is None:
             return None
@@ -219,6 +221,9 @@ class StudyForm:
             criteria_columns = {name: model_columns[name] for name in self.validated.include}
             table["columns"] = criteria_columns | table["columns"]
 
+        validates_event = self.kind == "validation" and self._read("validated") in (SCORE, COLUMN)
+        if self.kind in {"odds", "survival", "prediction"} or validates_event:
+            _drop_missing_level(table["columns"][self._read_outcome()])
         kept_columns = self._list_kept_columns(list(table["columns"]))
         if self.kind in {"odds", "survival", "prediction"}:
             _set_target(table, self._read_outcome())
@@ -295,7 +300,7 @@ class StudyForm:
         name, level = self._read_event()
         column = self.source.schema.columns[name]
         assert isinstance(column, Category), "only a category has events"
-        first, second = column.levels
+        first, second = filter(None, column.levels)
         position = list(self.source.schema.columns).index(name)
         has_reference = column.reference is not None or bool(self._read(f"reference-{position}"))
         # Unless the schema or the form names a reference, the first level is the reference and the second the event.
@@ -401,26 +406,16 @@ class StudyForm:
             if not position or not value:
                 raise RequestError("include", "give each criterion a column and a value, or leave both empty")
             name = self._find_column_at("include", position)
+            if isinstance(self.source.schema.columns[name], Numeric) and sign not in {"in", "not in"}:
+                value = format_number(parse_number("include", value))
             criteria.setdefault(name, []).append((sign, value))
         return criteria
 
     def _read_grid(self) -> list[float]:
-        try:
-            times = self._read("grid").replace(",", " ").split()
-            return [float(time) for time in times]
-        except ValueError:
-            raise RequestError("grid", f"expected times such as 12, 24, 36, got {self._read('grid')!r}") from None
+        return parse_numbers("grid", self._read("grid"))
 
     def _read_number(self, field: str) -> float | None:
-        if not self._read(field):
-            return None
-        try:
-            number = float(self._read(field))
-        except ValueError:
-            number = math.nan
-        if not 0 < number < math.inf:
-            raise RequestError(field, f"expected a number above 0, got {self._read(field)!r}")
-        return number
+        return parse_positive(field, self._read(field)) if self._read(field) else None
 
     def _read_column(self, field: str) -> str | None:
         if self._read(field):
@@ -458,6 +453,14 @@ def _drop_other_columns(table: dict[str, Any], kept_columns: list[str]) -> None:
 def _count_levels(column: object) -> int:
     """Return the number of a column's levels; 0 for a kind of column that has none."""
     return len(getattr(column, "levels", ()))
+
+
+def _drop_missing_level(column: dict[str, Any]) -> None:
+    """Remove an outcome's level for missing values. A row without an outcome is left out, and is no class."""
+    if "levels" in column:
+        column["levels"] = [level for level in column["levels"] if level]
+    if column.get("reference") == "":
+        column["reference"] = None
 
 
 def _set_target(table: dict[str, Any], target: str) -> None:

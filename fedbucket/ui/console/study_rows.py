@@ -12,7 +12,8 @@ from fedbucket.reports.content.decisions import describe_own_decision, list_exce
 from fedbucket.reports.render.text import mark_notices, mark_warnings
 from fedbucket.studies.approve.review_summary import SummaryLine, name_kind, shorten
 from fedbucket.studies.monitor.overview import StudyDetails
-from fedbucket.wording import capitalize_first, count, full_stop, join_first_few
+from fedbucket.studies.monitor.study_state import derive_state
+from fedbucket.wording import capitalize_first, full_stop
 
 # Seconds of waiting after which a round counts as held up. By then, a timer has triggered each site's cloud function.
 HELD_UP_AFTER = 600
@@ -133,9 +134,11 @@ def _describe_state(details: StudyDetails) -> SummaryLine:
     state = details.study.state
     if _needs_decision(details):
         return SummaryLine("Your decision", tone="warn")
-    if is_held_up(details.status):
+    if state == "running" and is_held_up(details.status):
         return SummaryLine("Held up", tone="warn")
-    return SummaryLine(capitalize_first(state), tone="warn" if state in {"failed", "unreadable"} else "plain")
+    return SummaryLine(
+        capitalize_first(state), tone="warn" if state in {"failed", "abandoned", "unreadable"} else "plain"
+    )
 
 
 def _find_answer(details: StudyDetails) -> Answer:
@@ -144,16 +147,8 @@ def _find_answer(details: StudyDetails) -> Answer:
     if details.findings is not None and details.findings.answer is not None:
         return details.findings.answer
     if status is None or status.finished:  # None: the status could not be read
-        return Answer(capitalize_first(details.study.result or ""))
-    if status.waiting and status.limited:  # this party can read only part of the study's records
-        return Answer(f"It needs the approval of {count(status.quorum, 'member')}.")
-    if status.waiting:
-        approval_count = sum(standing.state == "approved" for standing in status.decisions)
-        return Answer(f"{approval_count} of {len(status.decisions)} approved.")
-    progress = f"Round {status.round + 1} of {status.rounds}"
-    if status.blocking:
-        return Answer(f"{progress} waits for {join_first_few(status.blocking.clients)}.")
-    return Answer(f"{progress}.")
+        return Answer(_as_sentence(details.study.result) if details.study.result else "")
+    return Answer(_as_sentence(derive_state(status).phrase))
 
 
 def _list_notes(details: StudyDetails) -> Iterable[str | None]:

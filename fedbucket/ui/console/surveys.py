@@ -6,14 +6,14 @@ to the next.
 
 from dataclasses import dataclass, field
 
-from fedbucket.client.consortium.approvals import list_approvals
+from fedbucket.client.consortium.approvals import has_ended, list_approvals
 from fedbucket.client.consortium.member import Member
 from fedbucket.protocol.public import list_federations
 from fedbucket.protocol.settings import read_client
-from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.stores.shared_folder import open_shared
 from fedbucket.studies.budget.balances import Balance, list_studies_without_dp, read_balances
 from fedbucket.studies.budget.restoration import describe_missing_charges
-from fedbucket.studies.members.member_access import open_member, read_own_decision
+from fedbucket.studies.members.member_access import open_member
 from fedbucket.studies.members.membership import find_consortium, list_consortiums
 from fedbucket.studies.members.table_overview import MemberTable, list_member_tables
 from fedbucket.studies.monitor.overview import (
@@ -93,7 +93,7 @@ def survey_member(party: ConsoleUser) -> MemberSurvey:
 def survey_bucket(party: ConsoleUser) -> BucketSurvey:
     """Return the studies and the consortiums of a parent bucket."""
     with Reading(party.memory) as reading:
-        store = reading.view(open_store(party.source))
+        store = reading.view(open_shared(party.source))
         studies = [reading.read_details(store, name, client=None) for name in list_federations(store)]
         member_lists = [find_consortium(store, name) for name in list_consortiums(store)]
         consortiums = [view_consortium(store, members, studies) for members in member_lists]
@@ -108,9 +108,9 @@ def list_own_studies(party: ConsoleUser) -> list[StudyDetails]:
 
 
 def _list_approved_studies(member: Member, unreadable: list[str]) -> list[str]:
-    """Return the member's approved studies in the consortiums that are named in `unreadable`."""
+    """Return the member's approved, unclosed studies in the consortiums that are named in `unreadable`."""
     names = []
     for membership in member.client.settings.consortium:
         if membership.name in unreadable:
             names += [approval.federation for approval in list_approvals(member, membership.name)]
-    return [name for name in names if read_own_decision(member, name) == "approved"]
+    return [name for name in names if not has_ended(member, name)]

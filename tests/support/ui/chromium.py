@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -22,6 +23,18 @@ def browser() -> Iterator[Any]:
         pytest.skip("Chromium is not installed")
     with playwright.sync_playwright() as driver, driver.chromium.launch(executable_path=CHROMIUM) as browser:
         yield browser
+
+
+@pytest.fixture
+def german_browser(browser: Any) -> Iterator[Any]:
+    """A second browser, whose own interface is German. That language decides how a browser reads a number field."""
+    options = {"executable_path": CHROMIUM, "args": ["--lang=de"], "env": os.environ | {"LANGUAGE": "de"}}
+    with browser.browser_type.launch(**options) as german:
+        page = german.new_page()
+        page.set_content("<input required>")
+        if "Feld" not in page.locator("input").evaluate("input => input.validationMessage"):
+            pytest.skip("Chromium has no German interface: apt-get install chromium-l10n")
+        yield german
 
 
 @pytest.fixture

@@ -40,11 +40,14 @@ class ConsoleUser:
         return self.browser.get(f"{self.guard.prefix}/")
 
     def get(self, page="", study=STUDY):
-        return self.browser.get(self.address(page, study))
+        return self.browser.get(self.address(page, study), follow_redirects=True)
 
     def post(self, page, study=STUDY, **fields):
         return self.browser.post(
-            self.address(page, study), data={"csrf": self.guard.csrf_token} | fields, headers=ORIGIN
+            self.address(page, study),
+            data={"csrf": self.guard.csrf_token} | fields,
+            headers=ORIGIN,
+            follow_redirects=True,
         )
 
 

@@ -9,13 +9,12 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.ui.console.pages import UPLOAD_LIMIT
 from fedbucket.ui.console.server import serve_console
 from tests.support.neural.task_file import TORCH_TASK
-from tests.support.patience import WAIT_TIMEOUT
 from tests.support.studies.member_folders import TABLE, MemberFolders
 from tests.support.ui.chromium import PHONE, browser  # noqa: F401 - a fixture
 from tests.support.ui.hospitals import Hospitals
+from tests.support.ui.person import Person
 
 pytestmark = pytest.mark.lengthy
-_MAX_TAB_PRESSES = 60
 _MAX_WORDS_IN_VIEW = 160  # depends on the installed fonts: narrower ones bring a further line into view
 _WORDS_ON_UNKNOWN_ORIGIN = 22  # the note that the privacy of the initial weights is unknown
 SCREEN = {"width": 1280, "height": 800}
@@ -33,55 +32,6 @@ _WORDS_IN_VIEW = """() => {
   }
   return words;
 }"""
-
-
-class Person:
-    """The user of one browser tab, with a mouse or with only a keyboard."""
-
-    def __init__(self, context, link, has_mouse):
-        self.page = context.new_page()
-        self.has_mouse = has_mouse
-        self.errors = []
-        self.page.set_default_timeout(1000 * WAIT_TIMEOUT)  # in milliseconds
-        self.page.on("console", lambda message: self.errors.append(message.text))
-        self.page.on("pageerror", lambda error: self.errors.append(str(error)))
-        self.page.goto(link)
-
-    def reach(self, control):
-        """Focus a control, by clicking it or by pressing Tab until it has the focus."""
-        if self.has_mouse:
-            control.click()
-            return
-        for _ in range(_MAX_TAB_PRESSES):
-            self.page.keyboard.press("Tab")
-            if control.evaluate("element => element === document.activeElement"):
-                return
-        raise AssertionError(f"Tab does not reach {control}")
-
-    def press(self, control, key="Enter"):
-        self.reach(control)
-        if not self.has_mouse:
-            self.page.keyboard.press(key)
-
-    def follow(self, role, name, check_page=True):
-        """Activate a link or button, wait for the next page, and run `check` on it if `check_page`."""
-        with self.page.expect_navigation():
-            self.press(self.page.get_by_role(role, name=name, exact=isinstance(name, str)))
-        if check_page:
-            self.check()
-
-    def type(self, label, text):
-        self.reach(self.page.get_by_label(label).first)
-        self.page.keyboard.type(text)
-
-    def check(self):
-        """Assert that the page has no logged error, no accessibility violation, and no horizontal overflow."""
-        from axe_playwright_python.sync_playwright import Axe
-
-        assert self.errors == []
-        audit = Axe().run(self.page, options={"resultTypes": ["violations"], "preload": False})
-        assert not audit.response["violations"], audit.generate_report()
-        assert self.page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
 def test_member_approves_and_scores_by_keyboard(browser, folders):  # noqa: F811

@@ -34,7 +34,7 @@ def test_coordinator_follows_and_stops_a_study(folders, coordinator):
     assert "Waiting for the update of birch" in text(coordinator.get())
     assert "live.js" in coordinator.get().text  # the script that refreshes the page of a running study
     assert coordinator.post("stop").status_code == 200
-    assert coordinator.post("stop").status_code == 409  # already stopped
+    assert "Stop of grove.first requested" in text(coordinator.post("stop"))  # a repeat succeeds too
     assert read_json("status", "--parent", folders.bucket.url)["finished"] == "stopped"
     assert "live.js" not in coordinator.get().text
 

@@ -8,8 +8,7 @@ import pytest
 
 from fedbucket.protocol.errors import FedbucketError, SettingsError
 from fedbucket.ui.console.guard import COOKIE, Guard
-from fedbucket.ui.console.pages import REQUEST_LIMIT
-from fedbucket.ui.console.server import serve_console
+from fedbucket.ui.console.server import LONGEST_REQUEST, serve_console
 from tests.support.ui.visitor import ORIGIN, STUDY, ConsoleUser, approval_form, list_files, text
 
 
@@ -91,14 +90,15 @@ def test_no_get_changes_anything(folders, alder, coordinator):
     for visitor in (alder, coordinator):
         for address in {*list_addresses(visitor, "GET"), *list_addresses(visitor, "POST")}:
             assert visitor.browser.get(address, query_string={"csrf": visitor.guard.csrf_token}).status_code < 500
-    assert alder.get("review").status_code == 405  # the review accepts only POST
+    assert "Those checks have not run" in text(alder.get("review"))  # only a POST runs them
     assert list_files(folders.root) == before
 
 
 def test_pages_allow_no_inline_code_and_documents_no_script(folders, alder):
     folders.start()
     page_policy = alder.overview().headers["Content-Security-Policy"]
-    sheet_policy = alder.post("sheet").headers["Content-Security-Policy"]
+    alder.post("review")
+    sheet_policy = alder.get("sheet").headers["Content-Security-Policy"]
     for policy in (page_policy, sheet_policy):
         assert "default-src 'none'" in policy
         assert "frame-ancestors 'none'" in policy
@@ -110,7 +110,7 @@ def test_pages_allow_no_inline_code_and_documents_no_script(folders, alder):
 def test_study_purpose_is_escaped(folders, alder, coordinator):
     purpose = "<script>alert(1)</script> {{ 7 * 7 }}"
     folders.start(terms={"purpose": purpose})
-    for page in (alder.get(), alder.post("review"), alder.post("sheet"), coordinator.get(), coordinator.get("derive")):
+    for page in (alder.get(), alder.post("review"), alder.get("sheet"), coordinator.get(), coordinator.get("derive")):
         assert "<script>alert" not in page.text
         assert purpose in text(page)
 
@@ -124,7 +124,7 @@ def test_server_binds_to_loopback_and_limits_uploads(folders):
         host, port = console.address
         assert host == urlsplit(console.link).hostname == "127.0.0.1"
         connection = HTTPConnection(host, port, timeout=30)
-        connection.request("POST", "/", headers={"Content-Length": str(REQUEST_LIMIT + 1)})
+        connection.request("POST", "/", headers={"Content-Length": str(LONGEST_REQUEST + 1)})
         assert connection.getresponse().status == 413
         connection.close()
         with pytest.raises(FedbucketError, match="cannot listen"), serve_console("client.toml", port):

@@ -88,8 +88,8 @@ def test_a_double_click_approves_once(folders, alder):
     form = approval_form(folders, folders.start())
     with ThreadPoolExecutor(2) as pool:
         responses = pool.map(lambda _: alder.post("approve", **form), range(2))
-        accepted, refused = sorted(responses, key=lambda response: response.status_code)
-    assert accepted.status_code == 200
+        assert all("grove.first is approved" in text(response) for response in responses)
+    refused = alder.post("approve", **form | {"days": "60"})  # another decision is no repeat
     assert refused.status_code == 409
     assert "already decided on grove.first: approved" in text(refused)
     assert len(folders.reservations("alder")) == 1
@@ -142,8 +142,8 @@ def test_a_withdrawal_says_what_it_ends_and_shows_who_decided(folders, alder, qu
     assert warning in text(alder.get("withdraw"))
     alder.post("withdraw", decider="Dr Elm")
     timestamp = r"[\d-]+ [\d:]+ UTC"  # such as "2026-03-01 14:05 UTC"
-    for page in ("review", "sheet"):
-        assert re.search(f"by Dr Ash .* Withdrawn by Dr Elm on {timestamp}", text(alder.post(page)))
+    for page in (alder.post("review"), alder.get("sheet")):
+        assert re.search(f"by Dr Ash .* Withdrawn by Dr Elm on {timestamp}", text(page))
 
 
 def test_repeated_rows_get_a_question_and_its_consequence(folders, alder):

@@ -46,7 +46,7 @@ def post(visitor, page, fields):
     else:
         data = dict(fields)
     data["csrf"] = visitor.guard.csrf_token
-    return visitor.browser.post(f"{visitor.guard.prefix}/{page}", data=data, headers=ORIGIN)
+    return visitor.browser.post(f"{visitor.guard.prefix}/{page}", data=data, headers=ORIGIN, follow_redirects=True)
 
 
 def read_hidden(page):
@@ -143,7 +143,7 @@ def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
 def test_form_restores_the_criteria_of_an_earlier_study(hospitals, coordinator):
     criteria = {"column": [KIDNEY, AGE], "condition": ["in", "<"], "value": ["no, yes", "90"]}
     earlier = propose(hospitals, coordinator, **SURVIVAL, **criteria, new_name="narrow")
-    form = coordinator.browser.get(f"{coordinator.guard.prefix}/new?source=narrow").text
+    form = check(coordinator, source="narrow", copy_criteria="yes").text
     values = [html.unescape(value) for value in re.findall(r'name="value" value="([^"]*)"', form)]
     indices = {name: str(index) for index, name in enumerate(earlier.table.columns)}
     resubmitted = {"column": [indices[name] for name in earlier.table.include], "value": values}
@@ -186,7 +186,8 @@ def test_weaker_protection_than_the_source_must_be_accepted(coordinator):
         ({"table": "births"}, "Table: 'births' is not offered by basel, genoa and lyon"),
         ({"column": AGE, "condition": ">=", "value": "old"}, "Include only rows where: .*expected a number"),
         ({"column": "", "condition": ">=", "value": "65"}, "Include only rows where: give each"),
-        ({"privacy": "other", "epsilon": "nan"}, "ε: expected a number above 0"),
+        ({"privacy": "other", "epsilon": "nan"}, "ε: expected a number such as"),
+        ({"privacy": "other", "epsilon": "0"}, "ε: expected a number above 0"),
         ({"settings": "privacy.epsilon=3"}, "Other settings: privacy.epsilon has a field"),
         ({"settings": "study.table=x"}, "study.table: cannot be set"),
         (ODDS | {"inputs": [READMITTED]}, "Inputs: tick at least one"),  # the outcome cannot be an input

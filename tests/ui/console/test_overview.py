@@ -84,7 +84,7 @@ def test_coordinator_sees_heartbeats_and_the_next_step(coordinator):
 
 
 def test_an_empty_console_says_what_to_do_next(tmp_path):
-    bucket = open_store((tmp_path / "bucket").as_uri())
+    bucket = open_store(f"memory://{tmp_path.name}")  # an empty folder counts as a drive that is not mounted
     assert "Next: create a consortium" in text(ConsoleUser(bucket.url).overview())
     bucket.create(str(keys.Members("grove", 0)), Members(consortium="grove", id=ID, members=()).to_bytes())
     assert "Next: admit the members" in text(ConsoleUser(bucket.url).overview())

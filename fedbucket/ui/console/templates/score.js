@@ -2,10 +2,9 @@
 // Refuses a large file before it is sent.
 for (const input of document.querySelectorAll("input[data-limit]")) {
   input.addEventListener("change", () => {
-    const limit = Number(input.dataset.limit);
-    const message = `The console takes up to ${limit / 1e6} MB. The command fedbucket predict scores a file of any size.`;
-    input.setCustomValidity(input.files[0]?.size > limit ? message : "");
-    input.reportValidity();
+    const notice = document.getElementById("too-large");
+    notice.hidden = !(input.files[0]?.size > Number(input.dataset.limit));
+    input.setCustomValidity(notice.hidden ? "" : notice.textContent);
   });
 }
 
