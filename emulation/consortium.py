@@ -157,21 +157,28 @@ def bucket_of(client: str, purpose: str) -> str:
     return f"az://{emulation.ACCOUNT}/{name}"
 
 
-def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: StudySetup | None = None) -> Outcome:
-    """Form a consortium, start its functions, and run the studies; raises RunStopped if one stalls.
+@dataclass(frozen=True)
+class RunningConsortium:
+    """A consortium whose functions run. `refused_requests` grows as in `Outcome`."""
 
-    The studies that start from a draft file run first, concurrently. The studies that are derived with --from follow.
-    """
+    parties: _Parties
+    fingerprint: str
+    hosts: list[Process]
+    refused_requests: list[str]
+
+
+@contextmanager
+def running_consortium(out: Path, setup: StudySetup) -> Iterator[RunningConsortium]:
+    """Form a consortium, and run its clouds and functions within this context."""
     root = _prepare_folder(out.resolve())
-    outcome = Outcome()
-    setup = subject or StudySetup()
+    refused_requests: list[str] = []
     with Router(chaos=None, dead_letters=root / "dead-letters.jsonl") as router, ExitStack() as running:
         cloud_variables = {
             **running.enter_context(emulation.gcs(router.gcs_object)),
             **running.enter_context(emulation.azure(router.blob)),
         }
         running.enter_context(in_environment(cloud_variables))
-        no_google = running.enter_context(_refusing_google(outcome.refused_requests))
+        no_google = running.enter_context(_refusing_google(refused_requests))
         parties = _Parties(root, no_google)
         fingerprint = _form_consortium(parties, setup)
 
@@ -181,13 +188,22 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Stu
         # Each member has offered its table "births". Wait until its functions have copied that offer to the parent.
         for client in MEMBERS:
             _wait_for(PARENT, str(keys.Offer(_CONSORTIUM, client, "births", number=0)), root)
+        yield RunningConsortium(parties, fingerprint, hosts, refused_requests)
 
+
+def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: StudySetup | None = None) -> Outcome:
+    """Form a consortium, start its functions, and run the studies; raises RunStopped if one stalls.
+
+    The studies that start from a draft file run first, concurrently. The studies that are derived with --from follow.
+    """
+    with running_consortium(out, subject or StudySetup()) as consortium:
+        outcome = Outcome(refused_requests=consortium.refused_requests)
         drafted_studies = {study: options for study, options in studies.items() if "--from" not in options}
         derived_studies = {study: options for study, options in studies.items() if "--from" in options}
-        outcome.endings |= _run_concurrently(parties, drafted_studies, fingerprint)
-        outcome.endings |= _run_concurrently(parties, derived_studies, fingerprint)
+        outcome.endings |= _run_concurrently(consortium.parties, drafted_studies, consortium.fingerprint)
+        outcome.endings |= _run_concurrently(consortium.parties, derived_studies, consortium.fingerprint)
 
-        outcome.processes = sum(host.exit_status is None for host in hosts)
+        outcome.processes = sum(host.exit_status is None for host in consortium.hosts)
         for client in MEMBERS:
             key_store = open_store(bucket_of(client, "masking_keys"))
             outcome.masking_keys_left += len(list(key_store.list("")))

@@ -144,7 +144,9 @@ def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
     assert plan.crashed
     assert_stopped_and_verified(federation)
     assert count_charges(federation) == charges
-    if frozen:  # round 5 is paid for and can be unmasked, so it is completed with the same cohort, and round 6 is discarded
+    if (
+        frozen
+    ):  # round 5 is paid for and can be unmasked, so it is completed with the same cohort, and round 6 is discarded
         assert federation.cohort(5) == cohort
         assert federation.summary(5).averaged == ("a", "b", "c")
     else:

@@ -4,7 +4,6 @@ import os
 import re
 import secrets
 import shlex
-import socket
 import subprocess
 from contextlib import ExitStack, contextmanager
 
@@ -14,14 +13,11 @@ from botocore.exceptions import ClientError
 from fedbucket.local.emulators.hosts.ports import free_port
 from tests.support.checkout import ROOT
 from tests.support.patience import WAIT_TIMEOUT, until
+from tests.support.servers.nginx import running_nginx, serving
 
 GUIDE = (ROOT / "docs/how-to/s3-store.md").read_text(encoding="utf-8")
 START, CREATE_BUCKET, NGINX_SERVER, CREATE_KEY, REVOKE_KEY, _ = re.findall(r"(?s)```\w+\n(.*?)```", GUIDE)
 PORTS = [f"{part}.{port}" for part in ("master", "volume", "filer", "s3") for port in ("port", "port.grpc")]
-CERTIFICATE = (
-    "openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out certificate.pem -subj /CN=store"
-    " -addext subjectAltName=IP:127.0.0.1"
-)
 
 
 class SeaweedFs:
@@ -72,35 +68,9 @@ def is_denied(call, **arguments):
     return False
 
 
-@contextmanager
-def _serving(command, port, folder):
-    log_path = folder / f"{command[0]}.log"
-
-    def is_listening():
-        assert server.poll() is None, log_path.read_text()
-        with socket.socket() as connection:
-            return connection.connect_ex(("127.0.0.1", port)) == 0
-
-    with log_path.open("w") as log, subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server:
-        try:
-            until(is_listening)
-            yield
-        finally:
-            server.kill()
-
-
 def _configure_nginx(store):
-    subprocess.run(CERTIFICATE.split(), cwd=store.folder, check=True, capture_output=True)
     server = NGINX_SERVER.replace("listen 443", f"listen 127.0.0.1:{store.nginx_port}")
-    server = server.replace(":8333;", f":{store.ports['s3.port']};").replace("/etc/store", str(store.folder))
-    modules = ("client_body", "proxy", "fastcgi", "scgi", "uwsgi")
-    paths = " ".join(f"{module}_temp_path {store.folder};" for module in modules)
-    process = f"daemon off; master_process off; pid {store.folder}/nginx.pid; events {{}}"
-    if os.geteuid() == 0:  # nginx would give the folder to its default user
-        process += " user root;"
-    path = store.folder / "nginx.conf"
-    path.write_text(f"{process}\nhttp {{ access_log off; {paths}\n{server}}}\n")
-    return path
+    return server.replace(":8333;", f":{store.ports['s3.port']};").replace("/etc/store", str(store.folder))
 
 
 @contextmanager
@@ -110,10 +80,9 @@ def running_seaweedfs(folder):
     weed = shlex.split(START.replace("/srv/store", "."))
     weed += [f"-{name}={port}" for name, port in store.ports.items()]
     weed += ["-master.volumeSizeLimitMB=32", "-master.peers=none"]  # for a small disk, and a quick start
-    nginx = ["nginx", "-e", "stderr", "-c", _configure_nginx(store)]
     with ExitStack() as stack:
-        stack.enter_context(_serving(weed, store.ports["s3.port"], folder))
-        stack.enter_context(_serving(nginx, store.nginx_port, folder))
+        stack.enter_context(serving(weed, store.ports["s3.port"], folder))
+        stack.enter_context(running_nginx(_configure_nginx(store), store.nginx_port, folder))
         store.run_block(CREATE_BUCKET, "admin", folder)
         administrator = store.connect("admin")
         until(lambda: not is_denied(administrator.list_objects_v2))
