@@ -193,8 +193,8 @@ def test_early_stopping_on_an_error_metric_causes_a_warning(tmp_path, monkeypatc
         x = row % 37 / 3
         y = row % 41 / 7
         lines.append(f"{x},{y}\n")
-    for site in "ab":
-        (tmp_path / f"{site}.csv").write_text("".join(lines))
+    (tmp_path / "a.csv").write_text("".join(lines))
+    (tmp_path / "b.csv").write_text("".join(lines[:-1]))
     run("new", "study", "--model", "mlp", "--target", "y", "--no-privacy", "--from", "a.csv", "b.csv")
     for file in tmp_path.glob("study/clients/*.toml"):
         file.write_text(file.read_text().replace("[[agreement]]", "[[agreement]]\nshare_metrics = true"))

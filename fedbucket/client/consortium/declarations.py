@@ -43,6 +43,8 @@ def read_declarations(declared: FileFormat | None, table: Table | None) -> Decla
         settings |= column_format.model_dump(exclude={"accept"}, exclude_defaults=True)
         if declared.missing or column_format.missing:
             settings["missing"] = sorted({*declared.missing, *column_format.missing})
+        if declared.skip_rows:
+            settings["skip_rows"] = sorted(declared.skip_rows)
         if settings:
             columns[name] = settings
     return Declarations(columns=columns)

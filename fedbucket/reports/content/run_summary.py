@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from fedbucket._version import __version__
-from fedbucket.files import replacing
+from fedbucket.files import write_file
 from fedbucket.learners.results.lenient import as_mapping, as_names, as_number
 from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.protocol.errors import InvalidDocument, RunStopped
@@ -275,5 +275,4 @@ def read_run_summary(path: Path) -> RunSummary:
 
 def write_run_summary(path: Path, summary: RunSummary) -> None:
     text = json.dumps(summary.to_dict(), indent=2, ensure_ascii=False)
-    with replacing(path) as draft:  # the live page reads the file as soon as it exists
-        draft.write_text(text + "\n", encoding="utf-8")
+    write_file(path, text + "\n")
