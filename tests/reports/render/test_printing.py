@@ -62,6 +62,18 @@ def test_a_local_runs_report_is_printed_whole(run, show, tmp_path):
     assert_printed_whole(page, at_least=10)
 
 
+def test_the_table_of_all_cells_has_the_headings_of_its_table(hospitals, show, tmp_path):
+    path = tmp_path / "report.html"
+    path.write_text(render_recorded(Recorded(*read_bucket(hospitals.store, "cardio.exact"), {})), encoding="utf-8")
+    page = show(path.as_uri())
+    open_all(page)
+    by_site = page.locator("#baseline-by-site-cells .scroll thead th").all_inner_texts()
+    assert by_site[1:4] == ["basel", "basel, Kidney disease: no", "basel, Kidney disease: yes"]
+    assert "genoa" in by_site
+    overall = page.locator("#baseline-cells .scroll thead th").all_inner_texts()
+    assert overall[1:4] == ["All", "Kidney disease: no", "Kidney disease: yes"]
+
+
 def test_a_comparison_of_many_runs_is_printed_whole(show, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = [f"a-run-with-learning-rate-{number}" for number in range(1, 10)]
