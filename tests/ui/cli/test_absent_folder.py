@@ -10,6 +10,7 @@ PARENT_COMMANDS = [
     "status --study first",
     "stop --study first --yes",
     "prune --study first --keep 1 --yes",
+    "prune --yes",
     "tables",
     "admit ../lyon/lyon.card.json --yes",
     "start federation.toml --purpose Again --name third --yes",

@@ -13,7 +13,8 @@ from fedbucket.protocol.consortium.records import list_member_lists
 from fedbucket.protocol.keys import UnmaskRequest, consortium_of
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import newest_model, read_settings
-from fedbucket.protocol.stores import ObjectInfo, PrunableStore, open_store
+from fedbucket.protocol.stores import ObjectInfo, PrunableStore
+from fedbucket.protocol.stores.shared_folder import open_shared
 from fedbucket.reports.runs.client_buckets import is_client_file
 from fedbucket.reports.runs.lookup import find_study_bucket, parent_bucket
 from fedbucket.ui.cli.brief import echo_notice
@@ -97,7 +98,7 @@ def _prune_heartbeats(parent: str, yes: bool) -> None:
     """Remove the old heartbeats of every consortium in a bucket or run folder."""
     store: PrunableStore
     if "://" in parent:
-        store = open_store(parent)
+        store = open_shared(parent)
     else:
         store, _ = parent_bucket(parent, federation=None)
     # Only a consortium's folder has member lists.
