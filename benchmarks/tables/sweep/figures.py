@@ -109,6 +109,7 @@ def compare_predictions(draw: Draw, summary: Summary, study: Path, session: Sess
     rows = rows.loc[scored.index]
     weights = weigh_persons(rows, table, summary["privacy"].get("unit") == "person")
 
+    total: float | None
     if levels:
         classes = rows[draw.target].map(spell).map({spell(level): index for index, level in enumerate(levels)})
         total, truths = _score_classes(classes.to_numpy(), scored.to_numpy(), weights)
