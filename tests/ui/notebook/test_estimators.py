@@ -112,9 +112,16 @@ def test_predict_accepts_sites_and_warns_in_sklearn_terms(frame):
     assert model.set_params(allow_out_of_range=True).predict(inputs.assign(age=900)).all()
 
 
-def test_too_few_rows_cause_only_a_warning(frame):
+def test_a_classifier_whose_events_the_noise_hides_does_not_predict(frame):
     with pytest.warns(fedbucket.StudyWarning, match="too few rows for this noise"):
         model = FederatedClassifier(epsilon=0.1, n_sites=2).fit(frame[INPUTS][:60], frame.died[:60])
+    with pytest.raises(TaskError, match="the noise hides its total"):
+        model.predict(frame[INPUTS])
+
+
+def test_ranges_from_too_few_rows_are_not_enforced(frame):
+    with pytest.warns(fedbucket.StudyWarning, match="too few rows for this noise"):
+        model = FederatedRegressor(epsilon=0.1, n_sites=2).fit(frame[INPUTS][:60], np.linspace(-1, 1, 60))
     # Such ages would normally be refused. With this much noise, the learned ranges may be wrong and are not enforced.
     with_huge_ages = frame[INPUTS].assign(age=frame.age * 1e30)
     assert model.predict(with_huge_ages).shape == (len(frame),)
