@@ -6,6 +6,7 @@ missing-value codes. Schemas of version 1 ignore that section.
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, SettingsError
 from fedbucket.protocol.settings import ClientSettings, Table, read_client, read_toml
@@ -52,12 +53,23 @@ def list_unapplied(
     return [f"[file] of {path} is not applied: pass it as --client if the rows have the format that it declares"]
 
 
+class Completion(NamedTuple):
+    """A source with its completed declaration.
+
+    Attributes:
+        omissions: a line for each file of which something is hidden or not read.
+        is_detected: whether the file would be misread without the detected settings.
+    """
+
+    source: Source
+    omissions: Sequence[str] = ()
+    is_detected: bool = False
+
+
 def complete_declaration(
     source: Source, table: Table, sheets: Sequence[str] = (), skip_rows: Sequence[str] = ()
-) -> tuple[Source, str | None]:
+) -> Completion:
     """Detect the parts of a file's format that its `[file]` section does not declare.
-
-    Returns the source with the completed declaration, and a note for the user on what was detected or is not read.
 
     Args:
         sheets: the sheets that the user has named, in place of any declared ones.
@@ -70,7 +82,7 @@ def complete_declaration(
     if table.version == 1:  # the older reading rules, which ignore a declared format
         if sheets or skip_rows:
             raise FedbucketError("a model of a study with `table.version = 1` reads no sheet, and skips no line")
-        return source, None
+        return Completion(source)
     # A broken line is still a record. Without it, each later prediction would stand beside another record.
     declared = source.declared.with_choices(sheets, skip_rows).model_copy(update={"skip_malformed": False})
     problem = next(list_unsupported_dates(table, declared), None)
@@ -87,7 +99,4 @@ def complete_declaration(
             f"{source}: {name!r} {reason}: pass --client with a client.toml that declares "
             f"`{setting} = {toml_value(guess)}` (or the alternative, if that is wrong) in {column_heading(name)}"
         )
-    notes = list_omissions(detection, Path(source).name)
-    if detection.is_needed:
-        notes.append(f"detected how the table is written:\n{format_declaration(detection.declared)}")
-    return detection.source, "\n".join(notes) or None
+    return Completion(detection.source, list_omissions(detection, Path(source).name), detection.is_needed)

@@ -108,7 +108,7 @@ def detect(
         positions = locate_columns(names, agreed if table else names, candidate.declared)
         return [name for name, matches in positions.items() if len(matches) == 1]
 
-    layout = detect_layout(source, Sought.among(_list_headings(source.declared, table, only)))
+    layout = find_layout(source, table, only)
     proposed = layout.source
     if table is not None:
         with suppress(TaskError):  # the survey corrects the layout, or reports it
@@ -133,6 +133,11 @@ def detect(
     for name in numeric_columns:
         _note_missing_codes(detection, name, table.columns[name].missing_codes if table else ())
     return detection
+
+
+def find_layout(source: Source, table: Table | None, only: Collection[str] | None) -> Layout:
+    """Find the sheets and the header with a study's columns, or with `only` those; raises as `detect_layout` does."""
+    return detect_layout(source, Sought.among(_list_headings(source.declared, table, only)))
 
 
 def _list_headings(declared: FileFormat, table: Table | None, only: Collection[str] | None) -> list[str]:

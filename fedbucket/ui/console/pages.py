@@ -47,6 +47,8 @@ _CONSOLE_WORDING = {
     r"add --set ": "add the setting ",
     r"created with (--no-site-effects|`new --no-site-effects`)": "without site effects",
     r" Choose yours with --client, or with at_site in Python\.": "",
+    r"with --sheet in `new` and `predict`, or .* of client\.toml": "under “Sheets”, with a slash between the names",
+    r", or skip it by its label: with --skip-row .* of client\.toml": "",
 }
 # Matches the HTML that must stay as it is, or else a command or a setting between backticks.
 _QUOTED_CODE = re.compile(

@@ -347,7 +347,7 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
         is_own=_wants_own_model(),
         head=head,
         rows=preview,
-        count=check.rows,
+        count=check.rows - check.blank_rows,
         warnings=[*notes, *model.warnings, *check.list_notes(), *check.summarise_usual()],
         encoded=b64encode(predictions.encode()).decode(),
     )

@@ -36,7 +36,7 @@ _SETTING_PHRASES = {
     "row_names": "a name at the start of each row",
     "multiline": "line breaks within cells",
     "quoting": "quotation marks as ordinary text",
-    "skip_malformed": "malformed lines left out",
+    "footer": "its last line left out as a footer",
 }
 
 
@@ -63,14 +63,25 @@ def open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
         file_format = read_for_study(client_file).file
     # Warn if client.toml declares a file format that is not applied to this upload.
     notes = list_unapplied(party.source, client_file, model.table, read_for_study)
-    source = with_reading(Source.of(path, _add_stated_format(file_format, model.table)), model.reading_version)
+    file_format = _add_stated_format(file_format, model.table)
+    sheets = _read_sheets()
+    if sheets:
+        file_format = (file_format or FileFormat()).with_choices(sheets, skip_rows=())
+    source = with_reading(Source.of(path, file_format), model.reading_version)
     require_few_rows(source, model.table)
     _require_one_reading(source, model.table)
-    rows, detection_note = complete_declaration(source, model.table)
+    rows, omissions, is_detected = complete_declaration(source, model.table, sheets)
+    notes += [omission.replace(path.name, "The file", 1) for omission in omissions]
     detected = list(_describe_detected(source.declared, rows.declared))
-    if detection_note and detected:
+    if is_detected and detected:
         notes.append(f"The file was read with {series(detected)}.")
     return rows, notes
+
+
+def _read_sheets() -> list[str]:
+    """Return the sheets that the form names. A slash separates them, because no sheet's name may contain one."""
+    names = [name.strip() for name in read_field("sheets").split("/")]
+    return [name for name in names if name]
 
 
 def _add_stated_format(declared: FileFormat | None, table: Table) -> FileFormat | None:
@@ -93,7 +104,7 @@ def _require_one_reading(source: Source, table: Table) -> None:
     """Raise TaskError if an input can be read in two ways, and name the field that decides it."""
     if not list_format_fields(table):
         return
-    for name, ambiguity in detect(source, table).ambiguous.items():
+    for name, ambiguity in detect(source, table, only=table.inputs).ambiguous.items():
         if name in table.features:
             label, _ = FORMAT_FIELDS[ambiguity.setting]
             raise TaskError(f"{source}: {name!r} {ambiguity.reason}. Choose its “{label}”, and upload the file again.")

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from fedbucket.protocol.errors import LimitExceeded, TaskError
 from fedbucket.protocol.settings import Table
-from fedbucket.tables.detect.layout import detect_header
+from fedbucket.tables.detect.detection import find_layout
 from fedbucket.tables.formats.sources import Source, read_names, read_raw
 from fedbucket.ui.console.pages import TOO_LARGE, UPLOAD_LIMIT, UPLOAD_MEGABYTES, UPLOAD_ROWS
 
@@ -15,7 +15,7 @@ def require_few_rows(source: Source, table: Table) -> None:
     """Raise LimitExceeded as soon as more than `UPLOAD_ROWS` rows have been read, whatever an archive expands to."""
     rows = 0
     with suppress(TaskError):  # detecting the file's format corrects its layout, or reports it
-        source = detect_header(source, list(table.columns))
+        source = find_layout(source, table, only=table.inputs).source
         first_column = read_names(source)[:1]
         for block in read_raw(source, first_column):
             rows += max(map(len, block.columns.values()), default=0)

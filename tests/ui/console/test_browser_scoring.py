@@ -8,6 +8,7 @@ import pytest
 
 from fedbucket.protocol.public import read_settings
 from fedbucket.ui.console.pages import REQUEST_LIMIT, UPLOAD_ROWS
+from tests.support.data.workbooks import write_xlsx
 from tests.support.ui import chromium
 from tests.support.ui.hospitals import Hospitals
 from tests.support.ui.person import visiting
@@ -69,10 +70,11 @@ def score_case(person, age, horizon="24"):
     return person.page.inner_text(".answer"), float(row["risk"])
 
 
-def upload(person, content, name="rows.csv", horizon="24", decimal=None):
+def upload(person, content, name="rows.csv", horizon="24", decimal=None, sheets=""):
     person.open(SCORING)
     person.page.get_by_label("Table").set_input_files({"name": name, "mimeType": "", "buffer": content})
     person.replace(person.page.locator("#table-horizon"), horizon)
+    person.page.get_by_label("Sheets").fill(sheets)
     if decimal:
         person.page.get_by_label("Decimal mark").select_option(label=decimal)
     return person.click("Score the file")
@@ -153,6 +155,26 @@ def test_an_upload_can_state_its_decimal_mark(member):
     assert not re.search(r"\[file|title_lines", page)
     member.errors.clear()  # the browser has logged the refusal's status
     member.check()
+
+
+def test_an_upload_can_name_its_sheets(member, tmp_path):
+    def hide_old(book):
+        book["Old"].sheet_state = "hidden"
+
+    header = ["id", "age"]
+    sheets = {"May": [header, [1, 50], [2, 60]], "June": [header, [3, 70]], "Old": [header, [4, 80]]}
+    workbook = write_xlsx(tmp_path / "rows.xlsx", hide_old, **sheets).read_bytes()
+    upload(member, workbook, "rows.xlsx")
+    refusal = member.page.inner_text(".problem")
+    assert "the sheets 'May' and 'June' have the columns. Name each sheet to read: under “Sheets”" in refusal
+    assert "client.toml" not in refusal
+
+    page = upload(member, workbook, "rows.xlsx", sheets="May / June")
+    assert "not read: 'Old' (hidden)" in page
+    risks = download(member)
+    upload(member, b"age\n50\n60\n70\n")
+    assert download(member) == risks
+    member.errors.clear()  # the browser has logged the refusal's status
 
 
 def test_too_many_rows_or_bytes_are_refused_on_the_consoles_page(member, tmp_path):

@@ -14,7 +14,7 @@ from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.output_file import earlier_predictions, require_csv_name
 from fedbucket.learners.prediction.scoring import write_predictions
-from fedbucket.learners.prediction.site_format import complete_declaration, find_client_file, list_unapplied
+from fedbucket.learners.prediction.site_format import Completion, complete_declaration, find_client_file, list_unapplied
 from fedbucket.learners.prediction.table_model import AVERAGE_SITE_CODES, TableModel
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError
 from fedbucket.protocol.notices import Notice
@@ -23,6 +23,7 @@ from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import read_client_for
 from fedbucket.reports.runs.table_models import find_table_model
+from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source, with_reading
 from fedbucket.ui.cli.brief import echo_notice
@@ -111,9 +112,9 @@ def command(
 
             rows = with_reading(_open_source(table, client, study, scratch), table_model.reading_version)
             # Detect the parts of the format that no [file] section declares.
-            rows, format_note = complete_declaration(rows, table_model.table, sheets, skip_rows)
-            if format_note:
-                click.echo(escape_invisible(format_note), err=True)
+            completion = complete_declaration(rows, table_model.table, sheets, skip_rows)
+            _report_format(completion)
+            rows = completion.source
 
             # No ε covers a personalised model, so only the owner may read its predictions.
             is_personalized = table_model.privacy == NOT_COVERED
@@ -128,6 +129,14 @@ def command(
         if out is None:
             _print_file(scratch / "predictions")
         _report(table_model, check, out)
+
+
+def _report_format(completion: Completion) -> None:
+    notes = list(completion.omissions)
+    if completion.is_detected:
+        notes.append(f"detected how the table is written:\n{format_declaration(completion.source.declared)}")
+    for note in notes:
+        click.echo(escape_invisible(note), err=True)
 
 
 def _is_own_data(table: Path | str, client_file: Path | None, study: str | None) -> bool:
