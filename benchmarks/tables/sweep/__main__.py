@@ -28,7 +28,10 @@ def read_log(log: Path) -> dict[str, list[Analysis]]:
     tables = {}
     for line in log.read_text(encoding="utf-8").splitlines():
         name, analyses = json.loads(line)
-        tables[name] = [Analysis(*rest, [Figure(*figure) for figure in figures]) for *rest, figures in analyses]
+        tables[name] = [
+            Analysis(title, flags, failures, [Figure(*figure) for figure in figures])
+            for title, flags, failures, figures in analyses
+        ]
     return tables
 
 

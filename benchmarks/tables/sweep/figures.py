@@ -1,7 +1,7 @@
 """Put each figure of a finished study beside the value that the pooled rows give."""
 
 import io
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +20,7 @@ from benchmarks.tables.sweep.references import (
     weigh_persons,
 )
 
-Summary = dict[str, Any]
+Summary = Mapping[str, Any]
 """The content of a run's summary.json."""
 
 TOTAL = "predicted total"
