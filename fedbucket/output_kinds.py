@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.files import OutputKind
+from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.weights.layout import Layout, read_layout
 
@@ -19,11 +20,6 @@ _MAX_JSON_BYTES = 2**28
 def _read_head(path: Path) -> bytes:
     with path.open("rb") as file:
         return file.read(_HEAD_BYTES)
-
-
-def starting_with(noun: str, *beginnings: bytes) -> OutputKind:
-    """Return the kind of the files that start in one of these ways, which are given in lower case."""
-    return OutputKind(noun, lambda path: _read_head(path).lstrip().lower().startswith(beginnings))
 
 
 def marked_by(noun: str, mark: bytes) -> OutputKind:
@@ -84,6 +80,18 @@ def read_weight_layout(path: Path) -> Layout | None:
     return None
 
 
+def identify_document(body: bytes) -> str:
+    """Return the identifier that a Word export stores in its properties. Any edit of its `body` invalidates it."""
+    return f"fedbucket {sha256(body)}"
+
+
+def _is_unedited_document(path: Path) -> bool:
+    with suppress(zipfile.BadZipFile, KeyError), zipfile.ZipFile(path) as archive:
+        return identify_document(archive.read("word/document.xml")).encode() in archive.read("docProps/core.xml")
+    return False
+
+
 NOTHING = OutputKind("empty", lambda _: False)
-PAGE = starting_with("an HTML page", b"<!doctype html", b"<html")
+PAGE = marked_by("a page of fedbucket", b"""content="default-src 'none'; style-src 'unsafe-inline'""")
+DOCUMENT = OutputKind("an unedited Word export", _is_unedited_document)
 WEIGHTS = OutputKind("a safetensors file", lambda path: read_weight_layout(path) is not None)

@@ -12,7 +12,7 @@ from fedbucket.files import OutputKind, write_file
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.made_up import MARK
 from fedbucket.learners.results.stored_tables import DataTable
-from fedbucket.output_kinds import archive_with, marked_by, read_csv_header, read_json_object, starting_with
+from fedbucket.output_kinds import DOCUMENT, marked_by, read_csv_header, read_json_object
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.reports.content.measurements import (
     describe_exact_metrics,
@@ -38,6 +38,7 @@ _MLFLOW_STATUSES: Mapping[str | None, str] = {
     "unapproved": "FAILED",
     "stopped": "KILLED",
 }
+_FIGURE = marked_by("an unedited figure", b'<svg xmlns="http://www.w3.org/2000/svg" role="img" fill=')
 _LEADING_COLUMNS = 2
 _RUN_JSON = OutputKind("an earlier export", lambda path: {"identity", "parameters"} <= read_json_object(path).keys())
 
@@ -79,7 +80,7 @@ def to_docx(recorded: Recorded, folder: Path) -> Path:
         path = folder / f"{recorded.run.name}.docx"
     path.parent.mkdir(parents=True, exist_ok=True)
     document = write_document(recorded.result, recorded.title)
-    write_file(path, document, archive_with("a Word document", ["word/document.xml"]))
+    write_file(path, document, DOCUMENT)
     return path
 
 
@@ -90,7 +91,7 @@ def to_svg(recorded: Recorded, folder: Path) -> list[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     files = {folder / name: content for name, _, content in list_files(recorded.result)}
     for path, content in files.items():
-        write_file(path, content, starting_with("an SVG figure", b"<svg", b"<?xml"))
+        write_file(path, content, _FIGURE)
     return list(files)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import click
+import docx
 import numpy as np
 import pandas as pd
 import pytest
@@ -179,6 +180,29 @@ def test_another_kind_of_file_is_kept(office, tmp_path, writer):
         output = office.run(writer.line, out, writer.status_if_kept)
         assert file.read_bytes() == (office.folder / victim).read_bytes()
         assert str(out) in output or writer.status_if_kept == (0,)
+
+
+@pytest.mark.lengthy
+def test_another_page_and_an_edited_document_are_kept(office, tmp_path):
+    page = tmp_path / "index.html"
+    page.write_text("<!doctype html><html><body><table><tr><td>age</td></tr></table></body></html>")
+    assert "is not a page of fedbucket" in office.run("report runs/study --out {out}", page, status=(1,))
+
+    manuscript = tmp_path / "manuscript.docx"
+    office.run(f"{EXPORT} docx", manuscript)
+    document = docx.Document(manuscript)
+    document.add_paragraph("Discussion")
+    document.save(manuscript)
+    assert "is not an unedited Word export" in office.run(f"{EXPORT} docx", manuscript, status=(1,))
+    assert docx.Document(manuscript).paragraphs[-1].text == "Discussion"
+
+
+@pytest.mark.lengthy
+def test_another_members_card_is_kept(tmp_path):
+    parties = Parties(tmp_path)
+    parties.invite()
+    parties.join("basel")
+    assert "is not a card of lyon" in parties.join("lyon", f"--out {parties.card('basel')}", status=1)
 
 
 @contextmanager
