@@ -5,8 +5,9 @@ from pathlib import Path
 
 from fedbucket.protocol.errors import UnclearSheet
 from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.checks.flaws import refuse_flaws
 from fedbucket.tables.detect.layout import detect_header, detect_layout
-from fedbucket.tables.detect.sheet_choice import Sought, quote_sheets
+from fedbucket.tables.detect.sheet_choice import Sought, describe_lookalikes, quote_sheets
 from fedbucket.tables.formats.sources import Source, declaration_of, detect_kind, list_shards, read_names
 from fedbucket.tables.formats.workbooks import open_book
 
@@ -66,6 +67,8 @@ def _choose(file: str | Path, sought: Sought) -> Source:
     """Declare the chosen sheet. The default sheet needs no name, unless a site's check could mistake another for it."""
     declared = declaration_of(file)
     layout = detect_layout(Source.of(file, declared), sought)
+    for path, workbook in layout.workbooks.items():
+        refuse_flaws(describe_lookalikes(path, workbook))
     names = {workbook.read[0].name for workbook in layout.workbooks.values()}
     has_similar = any(workbook.has_similar for workbook in layout.workbooks.values())
     sheets = list(names) if has_similar and len(names) == 1 else layout.source.declared.sheets

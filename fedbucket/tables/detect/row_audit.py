@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.detect.asides import is_foreign, is_single_text, list_footnotes
+from fedbucket.tables.detect.overlaps import RowSample
 from fedbucket.tables.detect.totals import LAST_ROWS, Cell, FindLines, Numbers, Row, TotalsSearch
 from fedbucket.tables.formats.normalising import is_missing, name_key, parse_number
 from fedbucket.tables.formats.raw import Line, RawColumn, thousands_mark
@@ -21,6 +22,7 @@ from fedbucket.tables.rows.top_codes import is_top_code
 
 _PROBED_CELLS = 30  # decide whether a column holds numbers
 _MAX_SUMMED_COLUMNS = 24  # half of them at each end
+_MIN_MEASURED = 8  # distinct values among those cells, so that a column is no flag or code
 _HEADER_COLUMNS = 4  # are searched for column names
 _MAX_CANDIDATES = 200  # lines that are examined whole, per block and kind
 _MAX_HEADER_SHARE = 0.2  # of the rows; if more rows hold column names, those are values
@@ -36,6 +38,8 @@ class PartAudit:
         other_headers: the lines that hold the column names, but not as the header does.
         other_tables: the lines that head another table, below an empty line.
         last_lines: the last few rows.
+        partitions: the folders such as "year=2024" that the part lies in.
+        fractions: by column of numbers, whether its first rows lie from 0 to 1, and their median.
     """
 
     def __init__(self, block: RawBlock, origin: Origin, names: Sequence[str]) -> None:
@@ -53,6 +57,9 @@ class PartAudit:
         half = _MAX_SUMMED_COLUMNS // 2
         self._numeric = list(dict.fromkeys([*numeric[:half], *numeric[-half:]]))
         self.totals = TotalsSearch(len(self._numeric))
+        self.partitions = tuple(name for name in self.part.file.parent.parts if "=" in name)
+        self.sample = RowSample(self._header, self._numeric, self.partitions)
+        self.fractions: dict[str, tuple[bool, float]] = {}
         self._name_cells = Counter[str]()  # by column
         self._units: Line | None = None
         self._single_cells: list[Line] = []
@@ -65,7 +72,10 @@ class PartAudit:
             numbers[:, index] = _parse_numbers(block.columns[name], block.separator)
         self.totals.add(numbers, find_lines)
         self.last_lines += find_lines(range(rows)[-LAST_ROWS:])
+        if not self.rows:
+            self.fractions = dict(_measure_fractions(self._numeric, numbers))
         if self.has_lines:
+            self.sample.add(numbers, find_lines)
             self.other_headers += filter(self._is_header, find_lines(self._find_column_names(block, rows)))
             self._add_text_rows(np.isnan(numbers).all(axis=1), find_lines)
         self.rows += rows
@@ -166,6 +176,13 @@ class RowAudit:
         for part, cells in zip(self.parts, suspects, strict=True):
             levels = {cell for cell in cells if part.count_cell(cell, values) >= _LEVEL_FACTOR * uses[cell]}
             yield part, part.totals.list_totals(levels)
+
+
+def _measure_fractions(names: Sequence[str], numbers: Numbers) -> Iterator[tuple[str, tuple[bool, float]]]:
+    for name, column in zip(names, numbers.T, strict=True):
+        positive = column[column > 0]
+        if len(set(positive[:_PROBED_CELLS].tolist())) >= _MIN_MEASURED:
+            yield name, (bool(positive.max() <= 1), float(np.median(positive)))
 
 
 def _holds_numbers(cells: RawColumn) -> bool:

@@ -3,7 +3,7 @@
 The coordinator sees whether a site approves a study, so the number of a sheet's rows must decide nothing.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +16,7 @@ from fedbucket.tables.formats.normalising import name_key
 from fedbucket.tables.formats.workbooks import Workbook, open_book
 from fedbucket.wording import series
 
+_MIN_WIDTH = 4  # narrower sheets are often equally wide by chance
 _RIVAL_SHARE = 2 / 3  # a sheet with this share of the best one's columns may be more of the table, with one renamed
 
 
@@ -45,6 +46,7 @@ class ChosenSheets:
         is_default: whether `read` is the one sheet that is read without a declaration.
         unread, hidden: the names of the other visible sheets, and of the other hidden ones.
         has_similar: whether an unread sheet is known to share a column with the table.
+        lookalikes: the unread visible sheets that are as wide as the table, so that they may continue it.
     """
 
     read: Sequence[SheetFacts]
@@ -52,6 +54,7 @@ class ChosenSheets:
     unread: Sequence[str]
     hidden: Sequence[str]
     has_similar: bool = False
+    lookalikes: Sequence[str] = ()
 
 
 def choose_sheets(path: Path, declared: FileFormat, sought: Sought) -> ChosenSheets:
@@ -72,6 +75,7 @@ def choose_sheets(path: Path, declared: FileFormat, sought: Sought) -> ChosenShe
             unread=[name for name in book.visible if name not in names],
             hidden=[name for name in book.hidden if name not in names],
             has_similar=any(keys.intersection(map(name_key, sheet.header)) for sheet in others),
+            lookalikes=[sheet.name for sheet in others if len(sheet.header) == len(read[0].header) >= _MIN_WIDTH],
         )
 
 
@@ -99,6 +103,16 @@ def _keep_best(sheets: Sequence[SheetFacts], scores: Sequence[int]) -> list[Shee
 def quote_sheets(names: Sequence[str]) -> str:
     """Return the names of sheets for a message."""
     return series([repr(name) for name in names])
+
+
+def describe_lookalikes(path: Path, sheets: ChosenSheets) -> Iterator[str]:
+    """Yield a problem if a sheet that is not read may hold more of the table's rows."""
+    if sheets.lookalikes:
+        name = sheets.read[0].name
+        yield (
+            f"{path}: {quote_sheets(sheets.lookalikes)} may continue the sheet {name!r}, with as many columns under "
+            f"other headings or none. If so, copy the header of {name!r} there. {_advise([name])}"
+        )
 
 
 def _advise(names: Sequence[str]) -> str:

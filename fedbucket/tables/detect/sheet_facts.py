@@ -1,13 +1,17 @@
 """Inspect one sheet: its header, and what its values alone do not show. This never runs in a round."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+import numpy as np
+
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.detect.header_search import SEARCHED_LINES, describe_split_header, find_sheet_title
+from fedbucket.tables.detect.totals import Row
 from fedbucket.tables.formats.line_kinds import LineRules
-from fedbucket.tables.formats.raw import typed_text
+from fedbucket.tables.formats.raw import Line, typed_text
 from fedbucket.tables.formats.sheet_extent import name_column
 from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.tables.formats.workbooks import Sheet, Workbook, find_header_row, read_headings
@@ -38,6 +42,7 @@ class SheetFacts:
         split_header: the result of `describe_split_header`.
         hidden_rows: how many rows of the table are hidden, for example by a filter.
         unheaded: the positions, counted from 1, of the columns that have a value but lie beyond the last heading.
+        summaries: the rows whose formulas sum up other rows.
     """
 
     name: str
@@ -47,6 +52,7 @@ class SheetFacts:
     hidden_rows: int = 0
     unheaded: frozenset[int] = frozenset()
     lost: Sequence[LostCells] = field(default_factory=list)
+    summaries: Sequence[Row] = ()
 
 
 def inspect_sheet(book: Workbook, name: str, declared: FileFormat) -> SheetFacts:
@@ -68,6 +74,7 @@ def inspect_sheet(book: Workbook, name: str, declared: FileFormat) -> SheetFacts
         body.count_hidden_rows(),
         body.find_unheaded_columns(),
         [*_group("merged", body.list_covered_cells()), *_group("formula", body.list_uncalculated_cells())],
+        list(body.list_summaries()),
     )
 
 
@@ -112,6 +119,19 @@ class _Body:
             is_in_table = row >= self._first_row and self._has_heading(column) and not is_skipped
             if is_in_table and (result == "" or has_only_stand_ins):
                 yield row, column
+
+    def list_summaries(self) -> Iterator[Row]:
+        """Yield the rows in which most numbers are formulas over their own column. A record may impute one mean."""
+        formulas = Counter(row for row, _ in self._marks.aggregates)
+        for row, count in formulas.items():
+            if not self._select_rows(range(row, row + 1)):
+                continue
+            numbers = [cell for cell in self._rows[row] if isinstance(cell, int | float)]
+            if 2 * count > len(numbers) > 0:
+                yield Row(self._read_line(row), self._read_line(row - 1), np.array(numbers, np.float64))
+
+    def _read_line(self, row: int) -> Line:
+        return Line(row + 1, list(map(typed_text, self._rows[row])))
 
     def _select_rows(self, rows: range) -> list[int]:
         """Return those of some rows that are read."""

@@ -35,6 +35,8 @@ _SMALL_COUNT = 100  # below it, a whole number often equals a sum by chance
 _MIN_SUMMANDS = 3
 _MANY_SUMMANDS = 10
 _LARGE_FACTOR = 3  # of the mean magnitude
+_HUGE_SHARE = 0.05  # of the sum
+_FINE_SHARE = 0.2  # at most this share of a column has more decimals than its records
 _MAX_RUNS = 200  # that are examined per block
 
 
@@ -85,6 +87,7 @@ class TotalsSearch:
         self._first: Row | None = None
         self._last: deque[Row] = deque(maxlen=LAST_ROWS)
         self._runs: list[tuple[Row, _Run]] = []
+        self._averages: list[Row] = []
 
     @np.errstate(all="ignore")
     def add(self, numbers: Numbers, find_lines: FindLines) -> None:
@@ -97,11 +100,13 @@ class TotalsSearch:
         for run, row in zip(runs, _find_rows([run.row for run in runs], numbers, find_lines), strict=True):
             if _is_subtotal(row, run, levels=set()):
                 self._runs.append((row, run))
+        self._averages += _find_averages(numbers, find_lines)
 
     @np.errstate(all="ignore")
     def list_totals(self, levels: Set[Cell]) -> list[Row]:
         """Return the rows that were found, in their order. The `levels` are ordinary values, whatever their words."""
         subtotals = [row for row, run in self._runs if _is_subtotal(row, run, levels)]
+        subtotals += [row for row in self._averages if row.worded_cells - levels]
         totals = {row.line.number: row for row in (*subtotals, *self._list_outer_totals(levels))}
         return [totals[number] for number in sorted(totals)]
 
@@ -153,8 +158,36 @@ def _sums_up(row: Row, others: _Sums, levels: Set[Cell]) -> bool:
     # A filter or a later edit can make a total differ from the sum.
     is_large = np.abs(numbers) >= _LARGE_FACTOR * others.magnitudes / others.present
     is_odd = row.has_gap or (is_long & is_large).any() or (is_long & _is_close(numbers, mean, _NEAR_MEAN)).sum() > half
+    huge_share = np.maximum(_HUGE_SHARE, _MANY_SUMMANDS / others.present)
+    is_huge = is_long & (np.abs(numbers) >= huge_share * others.magnitudes)
+    if row.has_gap and len(row.line.filled) == 2 * half and is_huge.sum() > max(half, 1):  # it has only numbers
+        return True
     label = fold_text("".join(row.line.filled[:1]))
     return bool(has_word and _IS_WORD.fullmatch(label) and is_odd and half)
+
+
+def _find_averages(numbers: Numbers, find_lines: FindLines) -> list[Row]:
+    """Return the rows with a usual word that hold the mean of the rows since the previous such row.
+
+    A mean stands out by having more decimals than the records.
+    """
+    is_fine = np.zeros(len(numbers), np.bool_)
+    for column in numbers.T:
+        has_more = (np.nan_to_num(column - column.round(decimals)) != 0 for decimals in range(_MEAN_DECIMALS + 1))
+        is_fine |= next((rows for rows in has_more if rows.mean() <= _FINE_SHARE), False)
+    indices = np.flatnonzero(is_fine)[:_MAX_RUNS].tolist()
+    averages: list[Row] = []
+    start = 0
+    for index, row in zip(indices, _find_rows(indices, numbers, find_lines), strict=True):
+        if not any(map(has_total_word, row.line.cells)):
+            continue
+        above = _Sums(*_add_up(numbers[start:index]))
+        is_mean = (above.present >= _MIN_SUMMANDS) & _is_close(row.numbers, above.values / above.present, _ROUNDED)
+        is_grand = bool(averages) and start == index
+        if is_grand or 2 * is_mean.sum() > np.count_nonzero(~np.isnan(row.numbers)):
+            averages.append(row._replace(neighbour=averages[-1].neighbour) if is_grand else row)
+        start = index + 1
+    return averages
 
 
 class _Run(NamedTuple):

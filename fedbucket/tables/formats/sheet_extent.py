@@ -28,6 +28,8 @@ _CELL_TAG = re.compile(rb"c(?<=[<:]c)[\s>/]")
 _USUAL_COLUMN = re.compile(rb'<c r="([A-Z]{1,3})[0-9]{1,7}"')
 _USUAL_ROW = re.compile(rb'<c r="[A-Z]{1,3}([0-9]{1,7})"')
 _FORMULA_OR_HIDDEN_ROW = re.compile(rb"""<(?:\w+:)?(?:f[\s>/]|row\s[^>]*hidden=["'](?:1|true))""")
+# A formula that is one function of a range in one column, such as SUM(D2:D9), SUBTOTAL(109,D2:D9) or MAX([.D2:.D9]).
+_AGGREGATE = re.compile(r"(?:of:)?=?[\w.]+\((?:\d+[,;])?\[?\.?\$?([A-Z]{1,3})\$?\d+:\.?\$?\1\$?\d+\]?\)")
 _TRUE = ("1", "true")
 _CHUNK_BYTES = 2**20
 _MALFORMED = (expat.ExpatError, zipfile.BadZipFile, zlib.error, EOFError, LookupError, RuntimeError, ValueError)
@@ -47,12 +49,14 @@ class SheetMarks:
 
     Attributes:
         formulas: the cells with a formula whose result is stored as a number, or not at all, as (row, column).
+        aggregates: the cells whose formula covers several rows of their own column, as a total or an average does.
         is_uncalculated: whether the workbook asks to be calculated on opening, as one that a script has written does.
     """
 
     hidden_rows: list[range] = field(default_factory=list)
     merged: list[Area] = field(default_factory=list)
     formulas: list[tuple[int, int]] = field(default_factory=list)
+    aggregates: list[tuple[int, int]] = field(default_factory=list)
     is_uncalculated: bool = False
 
 
@@ -114,10 +118,25 @@ class _ExcelScan:
         self.marks = SheetMarks()
         self._cell_type = ""
         self._is_in_data = True
+        self._formula: list[str] | None = None  # the text of the formula that is being read
+        self._shared_id = ""
+        self._shared_aggregates: set[str] = set()  # only the first cell of a shared formula has its text
         self._row = 0
         self._column = 0
 
+    def add_text(self, text: str) -> None:
+        if self._formula is not None:
+            self._formula.append(text)
+
+    def _end_formula(self, formula: str) -> None:
+        self._formula = None
+        if _is_aggregate(formula, self._column) or self._shared_id in self._shared_aggregates:
+            self.marks.aggregates.append((self._row - 1, self._column - 1))
+            self._shared_aggregates.update(filter(None, [self._shared_id]))
+
     def visit(self, tag: str, attributes: _Attributes) -> None:
+        if self._formula is not None:
+            self._end_formula("".join(self._formula))
         if tag == "c":
             self._cell_type = attributes.get("t", "n")
             position = _CELL_NAME.fullmatch(attributes.get("r", ""))
@@ -130,6 +149,8 @@ class _ExcelScan:
             self.extent.add(self._row, self._column)
         elif tag == "f" and self._cell_type == "n" and self._is_in_data:
             self.marks.formulas.append((self._row - 1, self._column - 1))
+            self._formula = []
+            self._shared_id = attributes.get("si", "")
         elif tag == "row":
             self._row = int(attributes.get("r", self._row + 1))
             self._column = 0
@@ -165,6 +186,8 @@ class _OpenDocumentScan:
             first_column = self._column + 1
             self._column += int(attributes.get("table:number-columns-repeated", 1))
             self._mark_merge(self._row - self._height, first_column - 1, attributes)
+            if _is_aggregate(attributes.get("table:formula", ""), first_column):
+                self._marks.aggregates.append((self._row - 1, first_column - 1))
             extent = self.extents[-1]
             if "office:value-type" in attributes:
                 extent.add(self._row, self._column, self._height)
@@ -177,6 +200,12 @@ class _OpenDocumentScan:
         width = int(attributes.get("table:number-columns-spanned", 1))
         if height * width > 1:
             self._marks.merged.append(Area(range(row, row + height), range(column, column + width)))
+
+
+def _is_aggregate(formula: str, column: int) -> bool:
+    """Return whether a formula sums up a range of its own column, which is counted from 1."""
+    function = _AGGREGATE.fullmatch(formula.strip())
+    return function is not None and _parse_column(function[1]) == column
 
 
 def check_open_document(path: Path, archive: zipfile.ZipFile) -> dict[str, SheetMarks]:
@@ -205,7 +234,7 @@ def check_excel_sheet(path: Path, sheet: str, *, with_marks: bool = False) -> Sh
         with suppress(*_MALFORMED), archive.open(member) as file:
             if _is_plainly_compact(file, without_marks=with_marks):
                 return SheetMarks()
-        _stream(archive, member, scan.visit)
+        _stream(archive, member, scan.visit, scan.add_text if with_marks else None)
         scan.marks.is_uncalculated = _is_uncalculated(archive)
     scan.extent.check(path)
     return scan.marks
@@ -288,13 +317,19 @@ def _is_uncalculated(archive: zipfile.ZipFile) -> bool:
     return any(requests)
 
 
-def _stream(archive: zipfile.ZipFile, member: str, visit: Callable[[str, _Attributes], None]) -> None:
+def _stream(
+    archive: zipfile.ZipFile,
+    member: str,
+    visit: Callable[[str, _Attributes], None],
+    add_text: Callable[[str], None] | None = None,
+) -> None:
     """Call `visit` with each element's name, without its prefix, and attributes, as far as the member is readable."""
     names = {name.lower().replace("\\", "/"): name for name in archive.namelist()}
     if member.lower() not in names:
         return
     parser = expat.ParserCreate()
     parser.StartElementHandler = lambda tag, attributes: visit(tag.rpartition(":")[2], attributes)
+    parser.CharacterDataHandler = add_text
     with suppress(*_MALFORMED), archive.open(names[member.lower()]) as file:
         parser.ParseFile(file)
 

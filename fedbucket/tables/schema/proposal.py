@@ -16,6 +16,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.tables.models import SUM_MODELS
 from fedbucket.tables.formats.reading import default_column_name
+from fedbucket.tables.formats.sources import read_names
 from fedbucket.tables.schema.column_kinds import (
     COUNTED,
     adapt_to_sums,
@@ -38,6 +39,7 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import find_rare_class, is_count
 from fedbucket.tables.schema.value_counts import MAX_LEVELS, MIN_PERSONS, ValueCounts, count_values, needs_recount
 from fedbucket.tables.schema.width import MAX_COLUMNS, check_column_count
+from fedbucket.wording import join_first_few
 
 __all__ = [
     "MAX_COLUMNS",
@@ -443,8 +445,13 @@ def _require_common_columns(sites: Sites) -> list[str]:
             f"{[name[:_MAX_NAME_LENGTH] for name in sites.names]}"
         )
     if len(sites.names) < 2:
+        listed = []
+        for label, source in zip(sites.labels, sites.sources, strict=True):
+            names = [repr(name[:_MAX_NAME_LENGTH]) for name in read_names(source)]
+            listed.append(f"{label} has {join_first_few(names)}")
         raise TaskError(
-            f"{first_file}: expected tables with the same columns; all files have only {sites.names} in common"
+            f"{first_file}: expected tables with the same columns; all files have only {sites.names} in common. A "
+            f"column counts only if its name occurs once: {join_first_few(listed)}"
         )
     return sites.names
 
