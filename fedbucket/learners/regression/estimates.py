@@ -6,14 +6,16 @@ from collections.abc import Iterator
 import numpy as np
 
 from fedbucket.learners.prediction.coefficients import Coefficient, CurvePoint, Estimates, Ratio, format_first_names
+from fedbucket.learners.regression.design import Term
 from fedbucket.learners.regression.life_table import Z95, LifeTable
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.other_units import find_other_units
+from fedbucket.learners.regression.other_units import find_other_units, find_related_terms
 from fedbucket.learners.regression.output.notes import SITE_LEVEL, list_notes
 from fedbucket.learners.regression.site_estimates import estimate_by_site
 from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.regression.status import USABLE, FitStatus, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
+from fedbucket.tables.rows.encoding import Floats
 
 # The name of an exponentiated coefficient, by family. A survival model has the family None.
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
@@ -41,6 +43,10 @@ _REASONS_BY_CODE = {
 OTHER_UNIT = (
     "a site seems to use another unit, as the sites' values differ eightfold. That site declares a `factor`. If the "
     "units are the same, set `same_unit = true` for the column. Then repeat the study"
+)
+NOT_ADJUSTED = (
+    "it is related to an input that a site seems to have in another unit, and so is not adjusted for that input. "
+    "Repeat the study once that site has declared a `factor`"
 )
 _REFRESH_HINT = "If a table changed in the last rounds, that can be the cause: repeat the study."
 _MORE_ROUNDS = "pass a larger --rounds, or `--set rounds=N` to `start`"
@@ -159,9 +165,9 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
     transform = fit.target_scale * design.to_own_units(model.state)
     intercept_indicator = np.eye(len(transform))[0]  # (1, 0, …, 0): the target's centre shifts only the intercept
     estimates = transform @ fit.coefficients + fit.target_centre * intercept_indicator
-    variances = np.einsum("ij,jk,ik->i", transform, fit.covariance, transform)  # the diagonal of T·Σ·Tᵀ
-    errors = np.sqrt(np.maximum(variances, 0))
-    other_units = find_other_units(model)
+    covariance = transform @ fit.covariance @ transform.T
+    errors = np.sqrt(np.maximum(np.diag(covariance), 0))
+    wrong_terms = _list_wrong_terms(model, covariance)
 
     for term, value, error, code in zip(design.terms, estimates.tolist(), errors.tolist(), model.withheld, strict=True):
         is_intercept = not term
@@ -173,16 +179,35 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
         if design.is_site_level(term, model.is_noised) and code != Withheld.INSEPARABLE:
             withheld_reason = SITE_LEVEL
         has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
-        has_other_unit = any(factor.is_value and factor.column in other_units for factor in term)
-        absorbs_error = is_intercept or design.is_site_effect(term)
-        if (other_units and absorbs_error) or model.table.target in other_units:
-            has_other_unit = True
         coefficient = _make_coefficient(design.name_term(term), value, error, withheld_reason, has_ratio)
-        if has_other_unit and not design.is_site_level(term, model.is_noised):
-            coefficient = _make_coefficient(coefficient.term, value, error, OTHER_UNIT, has_ratio=False)
-            coefficient = coefficient.model_copy(update={"estimate": None})  # it is wrong, and not merely imprecise
+        if term in wrong_terms:
+            coefficient = _make_coefficient(coefficient.term, value, error, wrong_terms[term], has_ratio=False)
+        if term in wrong_terms or code == Withheld.INSEPARABLE:  # it is wrong or arbitrary, and not merely imprecise
+            coefficient = coefficient.model_copy(update={"estimate": None})
         conditions = [f"{column} = {origin}" for column, origin in design.list_conditions(term)]
         yield coefficient.model_copy(update={"applies_at": " and ".join(conditions) or None})
+
+
+def _list_wrong_terms(model: RegressionModel, covariance: Floats) -> dict[Term, str]:
+    """Return the terms that a site's other unit has distorted, each with its reason."""
+    design = model.design
+    other_units = find_other_units(model)
+    if not other_units:
+        return {}
+    is_misread = np.array(
+        [any(factor.is_value and factor.column in other_units for factor in term) for term in design.terms]
+    )
+    is_related = find_related_terms(model, covariance, is_misread)
+    reasons = {}
+    for index, term in enumerate(design.terms):
+        absorbs_error = not term or design.is_site_effect(term)
+        if design.is_site_level(term, model.is_noised):
+            continue
+        if is_misread[index] or absorbs_error or model.table.target in other_units:
+            reasons[term] = OTHER_UNIT
+        elif is_related[index]:
+            reasons[term] = NOT_ADJUSTED
+    return reasons
 
 
 def _make_coefficient(

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.learners.regression.design import Design, Factor
 from fedbucket.learners.regression.model import RegressionModel
@@ -26,6 +27,8 @@ _ROUNDING = 1e-9  # an exact mean of 0 is read with about this error, relative t
 _NOISE_TOLERANCE = 3  # in standard deviations
 # A long tail also lifts the overall mean above the typical size, but by less, or with a larger relative spread.
 _OVERALL_FACTOR = 20
+_CHANCE_SDS = 3.5  # the correlation of two unrelated inputs has the standard deviation 1 / √rows
+_NOISY_CORRELATION = 0.3  # noise and clipping correlate the estimates of unrelated inputs almost this much
 _MAX_RELATIVE_SPREAD = 4.5  # another unit at one site of twenty gives about √19
 
 
@@ -66,6 +69,20 @@ def find_other_units(model: RegressionModel) -> list[str]:
         if _has_two_sizes(_predict_site_means(model), typical):
             names.insert(0, target)
     return names
+
+
+def find_related_terms(model: RegressionModel, covariance: Floats, is_misread: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    """Return a mask of the terms that are correlated with a misread one by more than chance, or than noise can hide."""
+    variances = np.diag(covariance)
+    with np.errstate(all="ignore"):
+        correlations = np.abs(covariance[:, is_misread]) / np.sqrt(np.outer(variances, variances[is_misread]))
+    counts = model.tensors.counts
+    has_events = model.table.survival is not None
+    limit = _CHANCE_SDS / max(float(counts.responses if has_events else counts.rows), 1) ** 0.5
+    if model.is_noised:
+        limit = max(limit, _NOISY_CORRELATION)
+    is_related: NDArray[np.bool_] = (correlations > limit).any(axis=1)
+    return is_related
 
 
 def _list_measurements(design: Design) -> Iterator[tuple[str, Factor]]:

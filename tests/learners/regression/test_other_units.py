@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 
 import fedbucket
-from fedbucket.learners.regression.estimates import OTHER_UNIT
+from fedbucket.learners.regression.estimates import NOT_ADJUSTED, OTHER_UNIT
 from fedbucket.learners.regression.output.presentation import _list_data
 from fedbucket.learners.regression.output.term_table import tabulate_coefficients
 from fedbucket.learners.regression.planning.proposal import RegressionRequest
@@ -103,6 +103,17 @@ def test_a_result_withholds_only_the_input_with_another_unit(tmp_path, sites, op
     assert terms["creatinine"].withheld == OTHER_UNIT
     assert (terms["creatinine"].estimate, terms["creatinine"].low, terms["creatinine"].ratio) == (None, None, None)
     assert terms["age"].withheld != OTHER_UNIT
+    if options.get("private") is False:  # age is unrelated to creatinine
+        assert terms["age"].withheld is None
+
+
+@pytest.mark.parametrize(("options", "factor"), [(EXACT, 88.4), (EXACT, 1 / 88.4), ({}, 1 / 88.4)], ids=str)
+def test_a_term_that_the_misread_input_confounds_is_withheld(tmp_path, options, factor):
+    tables = [rows.assign(age=(rows.age / 2 + 20 * rows.creatinine).round()) for rows in simulate()]
+    settings = draft(tmp_path, tables, options).settings
+    write_columns(tmp_path / "site1.csv", convert(tables[1], factor))
+    _, terms = fit_draft(settings, tmp_path)
+    assert (terms["age"].estimate, terms["age"].withheld) == (None, NOT_ADJUSTED)
 
 
 @pytest.mark.parametrize(

@@ -211,9 +211,11 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
         yield Notice("withheld", f"No standard errors or intervals: {estimates.withheld}.", remedy=_UNRELIABLE)
     else:
         for reason, term_names in _group_withheld_terms(terms).items():
-            yield Notice(
-                "withheld", f"No interval for {format_first_names(term_names)}.", capitalize_first(reason), _UNRELIABLE
-            )
+            listed = format_first_names(term_names)
+            if any(term.estimate is not None for term in estimates.coefficients if term.term in term_names):
+                yield Notice("withheld", f"No interval for {listed}.", capitalize_first(reason), _UNRELIABLE)
+            else:
+                yield Notice("withheld", f"No estimate for {listed}.", capitalize_first(reason))
     if table.survival is not None and not estimates.problem:
         yield from _list_missing_curves(table, curves, names)
     if curves is not None:
