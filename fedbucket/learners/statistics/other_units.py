@@ -28,6 +28,7 @@ _MAX_OTHER_STEP = 2.2
 _MAX_STEP_ABOVE_LOWEST = 1.4
 _MIN_FAR_ROWS = 10
 _NARROW_BULK = 4.0  # the largest ratio of the 95th percentile to the median at which the moments are used
+_TIGHT_BULK = 2.0  # and that at which the standard deviation alone shows a far group
 
 
 def find_other_units(learner: HistogramLearner, state: State, site_states: Iterable[State] = ()) -> set[str]:
@@ -83,7 +84,8 @@ def _has_far_group(summary: NumberSummary, rows: float) -> bool:
         return False
     distance = (sd**2 + excess**2) / excess
     far_rows = rows * excess / distance
-    return distance >= OTHER_UNIT_FACTOR * median and far_rows >= _MIN_FAR_ROWS and mean > top
+    is_distorted = mean > top or (sd > top and top <= _TIGHT_BULK * median)
+    return distance >= OTHER_UNIT_FACTOR * median and far_rows >= _MIN_FAR_ROWS and is_distorted
 
 
 def _sites_differ(summaries: list[NumberSummary]) -> bool:

@@ -37,6 +37,11 @@ def test_exact_figures_show_a_small_site(generator, share, factor):
     assert find_other_units(*count(convert(generator, share, factor), EXACT, generator)) == {"x"}
 
 
+def test_exact_figures_show_a_code_that_distorts_mainly_the_spread(generator):
+    body_mass = np.append(generator.normal(30, 7, 5930).clip(15), [999] * 70)
+    assert find_other_units(*count(body_mass, EXACT, generator)) == {"x"}
+
+
 def test_a_confirmed_unit_is_not_withheld(generator):
     assert find_other_units(*count(convert(generator, 0.33, 10), EXACT, generator, same_unit=True)) == set()
 
