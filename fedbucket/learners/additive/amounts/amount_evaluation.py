@@ -34,7 +34,7 @@ _TOTAL_TOLERANCE = 0.1  # the relative error of a predicted total that needs no 
 # Warn if a log-normal tail would have more than this share of the total above the cap. The limit is low because real
 # tails can hold several times as much.
 _NOTABLE_LOSS = 0.03
-_LARGEST_LOSS = 0.3  # above this share, most models miss their total by over a quarter, so none may predict
+_LARGEST_LOSS = 0.2  # a tail that noise hides adds to this estimate, so a model above it may not predict
 _LOW_CAP = 4  # as a multiple of the mean positive amount
 _SETTLED_FACTORS = (0.6, 1.6)  # a last level round with a factor outside this range has not converged
 _REMEDY = "Before adding them up, correct the model with `fedbucket client personalize`."
