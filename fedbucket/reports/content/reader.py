@@ -53,6 +53,8 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         findings = StudyResult("Federated model")
     else:
         findings = _read_model_findings(settings, summary, is_fitted=not run.is_unfitted)
+    if not run.finished:  # further rounds will follow
+        findings = replace(findings, notices=tuple(note for note in findings.notices if note.code != "not-converged"))
     comparison = _mark_exact_answer(run, present_comparison(run, summary))
     has_two_answers = findings.answer and comparison.answer
     is_finished_local_run = run.finished and run.by_client  # only a local run's comparison fills `by_client`

@@ -279,7 +279,7 @@ def _describe_final_cost(payment: Payment, budget: str) -> SummaryLine:
     if cost.share is None or cost.share_after is None:
         total = f"The total is ε = {format_spent(cost.after)}"
         return SummaryLine("No further round is charged.", f" {total}; {budget} is {payment.budget.epsilon:g}.")
-    key = f"{format_percent(cost.share)} of {budget} was spent" if cost.share else f"Nothing of {budget} was spent"
+    key = f"{format_percent(cost.share)} of {budget} was spent" if cost.share else f"None of {budget} was spent"
     return SummaryLine(key, f", and {format_left(cost.share_after)} is left. No further round is charged.")
 
 

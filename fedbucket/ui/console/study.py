@@ -6,6 +6,7 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 from flask import Blueprint, Response, send_file
 
+from fedbucket.aggregator.diagnostics.inspection import Status
 from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.comparison import guess_mask_metric, metric_order
@@ -92,8 +93,7 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
             )
         decision_text = None
         if decision is not None:
-            is_outsider = open_member(party.client_file).id in progress["status"].started_without
-            decision_text = describe_own_decision(decision, is_outsider)
+            decision_text = _describe_decision(decision, open_member(party.client_file).id, progress["status"])
         return render("study.html", name=name, decision=decision, decision_text=decision_text, **progress)
     except UpgradeNeeded as error:
         if not is_member_study:
@@ -103,6 +103,16 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
         raise
     except (StoreError, OSError) as error:  # a member can still withdraw
         return render("unreachable.html", name=name, decision=decision, error=str(error)), 503
+
+
+def _describe_decision(decision: str, member: str, status: Status) -> str:
+    text = describe_own_decision(decision, is_outsider=member in status.started_without)
+    counts_as_approved = any(
+        standing.client == member and standing.state == "approved" for standing in status.decisions
+    )
+    if decision == "withdrawn" and counts_as_approved and not status.finished:
+        return f"{text}; the coordinator has not been informed yet, and still counts your approval"
+    return text
 
 
 def render_newer_study(name: str, error: UpgradeNeeded) -> str:

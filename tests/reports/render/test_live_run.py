@@ -8,6 +8,7 @@ import pytest
 from fedbucket.local import results
 from fedbucket.local.run import run_federation
 from fedbucket.protocol.errors import RunStopped
+from fedbucket.reports.render.page import render
 from fedbucket.reports.render.serving import page_server
 from fedbucket.reports.runs.lookup import read_recorded_run
 from tests.support.reports.recorded_runs import command_output
@@ -55,3 +56,21 @@ def test_the_page_waits_for_the_baselines_and_ends_on_the_report(show, tmp_path,
             assert page.inner_text("main") == report.inner_text("main")
         finally:
             server.shutdown()
+
+
+def test_a_running_fit_is_not_called_unconverged(show, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for site in ("north", "south"):
+        rows = [f"{row % 29},{'yes' if (row + len(site)) * 7 % 40 < row % 29 else 'no'}" for row in range(300)]
+        (tmp_path / f"{site}.csv").write_text("\n".join(["days,readmitted", *rows, f"{ord(site[0]) % 29},no"]))
+    command_output("new", "study", "--from", "north.csv", "south.csv", "--model", "glm", "--no-privacy", "--rounds", 1)
+    run_federation(tmp_path / "study/federation.toml")
+    ended = read_recorded_run("study")
+    assert "has not converged" in show(write_page(tmp_path, ended.summary, ended.rounds)).inner_text("main")
+    running = ended.summary | {"finished": None, "warning": None}
+    assert "has not converged" not in show(write_page(tmp_path, running, ended.rounds)).inner_text("main")
+
+
+def write_page(folder, summary, rounds):
+    (folder / "page.html").write_text(render(summary, rounds), encoding="utf-8")
+    return (folder / "page.html").as_uri()

@@ -139,6 +139,19 @@ def test_a_study_that_a_member_left_before_its_start_was_not_declined(folders, m
         assert not re.search(r"[.;] has not answered", output, re.IGNORECASE)
 
 
+def test_a_withdrawal_that_is_not_delivered_yet_says_so(folders, member, tmp_path):
+    folders.start()
+    folders.approve("alder")
+    folders.step()
+    shared = folders.bucket.root
+    shared.rename(tmp_path / "away")
+    run("withdraw", folders.file("alder"), "--study", "first", "--yes")
+    (tmp_path / "away").rename(shared)
+    assert "withdrawn; the coordinator has not been informed yet" in member.open(PAGE)
+    folders.step()
+    assert "not been informed" not in member.open(PAGE)
+
+
 def test_a_stop_survives_a_double_click_and_back(folders, office):
     start_approved(folders)
     folders.step(2)
