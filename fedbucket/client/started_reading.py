@@ -9,6 +9,7 @@ All other rules follow from `FileFormat.reading_version`. No study setting selec
 an older one. The client marks each study that it begins instead. A study whose reading this version lacks is refused.
 """
 
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import PurePath
 from typing import Self, TypeVar
@@ -39,10 +40,12 @@ class ReadingMark(Document):
     Attributes:
         needs_fedbucket: the first release with this reading. Release 0.12.0 accepts any `version`, and then reads by
             its own rules, so every later reading has this field, which that release refuses.
+        exact_codes: in an approval's mark, the columns whose codes the member's dictionary tells apart.
     """
 
     version: int
     needs_fedbucket: Version | None = Field(None, exclude_if=absent_unless_used)
+    exact_codes: tuple[str, ...] = Field((), exclude_if=lambda names: not names)
 
     @classmethod
     def of(cls, version: int) -> Self:
@@ -149,6 +152,13 @@ def with_exact_reading(client: ClientSettings, settings: FederationSettings) -> 
     if with_twin_levels(declared, settings.table).twin_levels:
         client = _declare(client, twin_levels=True)
     return _declare(client, fixed_codes=True) if _may_have_labels(client, settings) else client
+
+
+def with_exact_codes(client: ClientSettings, names: Collection[str]) -> ClientSettings:
+    """Return the client's settings with `exact_codes` declared in these columns."""
+    if not names:
+        return client
+    return client.model_copy(update={"file": (client.file or FileFormat()).with_exact_codes(names)})
 
 
 def with_reading_version(client: ClientSettings, version: int) -> ClientSettings:

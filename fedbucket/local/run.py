@@ -41,7 +41,8 @@ from fedbucket.reports.runs.folder import FederationFolder, RunFolder, read_fold
 from fedbucket.reports.runs.journal import read_rounds
 from fedbucket.reports.runs.lock import lock_run
 from fedbucket.reports.runs.started_run import choose_run_path, find_run_to_resume
-from fedbucket.studies.propose.start import describe_learned_columns, require_distinct_levels
+from fedbucket.studies.propose.start import describe_learned_columns
+from fedbucket.studies.propose.twin_levels import require_distinct_levels
 from fedbucket.wording import series
 
 log = logging.getLogger(__name__)
@@ -110,7 +111,7 @@ def run_federation(
         find_run_reading(folder, run)  # refuses a retired reading of cells, before anything is recomputed
     has_started = bool(read_rounds(run.rounds))
     _require_usable_folder(run, has_started)
-    require_distinct_levels(run.parent, settings)  # `predict` would keep apart what the sites have merged
+    require_distinct_levels(run.parent, settings, folder.clients)  # `predict` would keep apart what sites have merged
     run.create()
 
     progress = Progress(show, settings.total_rounds)

@@ -139,6 +139,48 @@ def test_an_approval_of_either_reading_reads_twins_alike(tmp_path, readings, is_
     assert readings == {(True, 2)}
 
 
+PADDED_LEVELS = "250.1; 250.10; 401"
+PADDED_ROWS = ROWS.replace("250.0,", "250.10,").replace("250,", "250.1,").replace("20240304.0", "20240304.00")
+
+
+def test_a_private_study_keeps_padded_codes_apart_only_with_the_members_dictionaries(tmp_path, readings):
+    parties, _ = form_consortium(tmp_path, PADDED_LEVELS)
+    parties.run("parent", "run first/federation.toml --simulate --no-baselines")
+    for more, site in enumerate(SITES):
+        (tmp_path / site / "rows.csv").write_text(PADDED_ROWS + "401,20240305.00,1\n" * more)
+        (tmp_path / site / "codebook.csv").write_text(CODEBOOK.format(levels=PADDED_LEVELS))
+    parties.join("north", "--dictionary codebook.csv --yes")
+    parties.poll(*SITES)
+    refusal = " ".join(parties.parent("start first/federation.toml --purpose Test --yes", status=1).split())
+    assert "'250.1' and '250.10', which south would read as one level" in refusal
+
+    parties.join("south", "--dictionary codebook.csv --yes")
+    parties.poll(*SITES)
+    assert "read as one" not in start(parties, "--statistics")
+    (tmp_path / "south/codebook.csv").write_text(CODEBOOK.format(levels="250.1; 401"))
+    parties.join("south", "--dictionary codebook.csv --yes")  # the approval has fixed the reading
+    readings.clear()
+    finish(parties)
+    assert readings == {(True, 3)}
+
+
+def test_new_declares_padded_codes_for_its_own_sites(tmp_path, request):
+    parties = Parties(tmp_path)
+    for site, day in {"a": "2024-03-04", "b": "2024-05-06"}.items():
+        (tmp_path / f"parent/{site}.csv").write_text(PADDED_ROWS.replace("401", "V45").replace("20240304.00", day))
+    parties.run("parent", "new first --from a.csv --from b.csv --target died --input code --input day")
+    client = tmp_path / "parent/first/clients/b.toml"
+    declared = client.read_text()
+    client.write_text(declared.replace("exact_codes = true", ""))
+    refusal = " ".join(parties.run("parent", "run first/federation.toml", status=1).split())
+    assert "which b would read as one level: if they differ, declare `exact_codes = true`" in refusal
+
+    client.write_text(declared)
+    readings = request.getfixturevalue("readings")
+    parties.run("parent", "run first/federation.toml --simulate --no-baselines")
+    assert {codes for _, codes in readings} == {3}
+
+
 def test_new_names_twins_in_a_file(tmp_path):
     parties = Parties(tmp_path)
     (tmp_path / "parent/a.csv").write_text(ROWS.replace("401", "V45"))

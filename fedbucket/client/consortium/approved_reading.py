@@ -6,11 +6,13 @@ An approval without the mark `approvals/S/reading.json` predates fedbucket 0.12.
 from contextlib import suppress
 
 from fedbucket.client.consortium.approvals import Approval
+from fedbucket.client.consortium.dictionaries import read_own_columns
 from fedbucket.client.consortium.own_codes import declare_codes, read_approved_codes, with_own_codes
 from fedbucket.client.private_state import open_state
 from fedbucket.client.started_reading import (
     ReadingMark,
     retired_reading,
+    with_exact_codes,
     with_exact_reading,
     with_reading_version,
     with_started_reading,
@@ -21,6 +23,8 @@ from fedbucket.protocol.errors import AlreadyExists, SettingsError, StoreError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.settings.file_format import NEWEST_READING
 from fedbucket.protocol.stores import Store, open_store
+from fedbucket.tables.dictionaries.publication import list_exact_columns
+from fedbucket.tables.formats.normalising import name_key
 
 
 def record_reading(approvals: Store, settings: FederationSettings) -> None:
@@ -29,8 +33,18 @@ def record_reading(approvals: Store, settings: FederationSettings) -> None:
         return
     with suppress(AlreadyExists):  # without it, a function of 0.12.0 would report a changed table, and not the mark
         approvals.create(str(keys.ApprovedLabels(settings.name)), b"{}\n")
+    mark = ReadingMark.of(NEWEST_READING).model_copy(update={"exact_codes": _list_exact_codes(approvals, settings)})
     with suppress(AlreadyExists):
-        approvals.create(str(keys.ApprovedReading(settings.name)), ReadingMark.of(NEWEST_READING).to_bytes())
+        approvals.create(str(keys.ApprovedReading(settings.name)), mark.to_bytes())
+
+
+def _list_exact_codes(approvals: Store, settings: FederationSettings) -> tuple[str, ...]:
+    """Return the study's columns in which the member's current dictionary tells codes such as 250.1 from 250.10."""
+    consortium = keys.consortium_of(settings.name)
+    if consortium is None or settings.study is None or settings.table is None:
+        return ()
+    exact = list_exact_columns(read_own_columns(approvals, consortium, settings.study.table))
+    return tuple(name for name in settings.table.columns if name_key(name) in exact)
 
 
 def with_approved_reading(approvals: Store, client: ClientSettings, settings: FederationSettings) -> ClientSettings:
@@ -74,8 +88,8 @@ def _with_approved_version(approvals: Store, client: ClientSettings, settings: F
         return client
     mark = find(approvals, str(keys.ApprovedReading(settings.name)), ReadingMark)
     if mark is not None:
-        return with_reading_version(client, mark.require_known(settings.name))
+        return with_reading_version(with_exact_codes(client, mark.exact_codes), mark.require_known(settings.name))
     approval = find(approvals, str(keys.Approval(settings.name)), Approval)
     if approval is not None and approval.answer == "ready":  # a refusal has no mark
         raise retired_reading(settings.name)
-    return client
+    return with_exact_codes(client, _list_exact_codes(approvals, settings))

@@ -126,6 +126,12 @@ def read_own_dictionary(member: Member, consortium: str) -> MemberDictionary | N
     return _read_kept_dictionary(member.approvals, consortium)
 
 
+def read_own_columns(approvals: Store, consortium: str, table: str | None) -> tuple[PublishedColumn, ...]:
+    """Return the columns that the member has published for a table; empty if it has not."""
+    dictionary = _read_kept_dictionary(approvals, consortium)
+    return dictionary.find_columns(table) if dictionary else ()
+
+
 def read_own_codes(approvals: Store, consortium: str, table: str | None) -> tuple[ColumnCodes, ...] | None:
     """Return the labels and missing codes that the member has published for a table; None if it has not."""
     dictionary = _read_kept_dictionary(approvals, consortium)

@@ -18,8 +18,8 @@ from fedbucket.studies.propose.start import (
     describe_learned_columns,
     describe_noise_level,
     list_start_warnings,
-    require_distinct_levels,
 )
+from fedbucket.studies.propose.twin_levels import require_distinct_levels
 
 
 def prepare_run(
@@ -38,7 +38,7 @@ def prepare_run(
     federation = replace(placement.federation, settings=placement.settings())
     settings = federation.settings
     kind = federation.kind
-    require_distinct_levels(run.parent, settings)
+    require_distinct_levels(run.parent, settings, federation.clients)
     require_extra(kind.run_extra)
     create_ledgers(federation.clients, run.state)
     if settings.is_external:  # the sites train with their own scripts, so there is no task to check

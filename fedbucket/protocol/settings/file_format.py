@@ -6,7 +6,7 @@ An *agreed* name, unit or level (a category's value) is the one in the study's s
 import codecs
 import io
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator
@@ -22,6 +22,7 @@ NEWEST_READING = 3
 """The `reading_version` of everything new."""
 _TOP_CODE_READING = 3
 _OFFICE_READING = 3
+_PADDING_READING = 3
 # Settings of 0.12.0's `[file]`, each with the one value that selected no retired reading. That value has no effect.
 _FORMER_SETTINGS = {"labelled_numbers": True, "filler_labels": False, "reading_version": OLDEST_READING}
 
@@ -44,6 +45,8 @@ class FileColumn(Document):
     """Use the column even if `check` finds that most of its values, or a whole class, cannot be read."""
     written_as: Writing | None = Field(None, exclude_if=absent_unless_used)
     """Whether the cells are a category's codes, or their labels in the study. None accepts both, if they differ."""
+    exact_codes: bool = Field(default=False, exclude_if=lambda are_exact: not are_exact)
+    """Whether the cells are codes whose trailing zeros matter, such as 250.1 and 250.10, and never numbers."""
 
 
 class FileFormat(Document):
@@ -156,6 +159,16 @@ class FileFormat(Document):
     def reads_all_date_formats(self) -> bool:
         """Whether each date format of SPSS, Stata and SAS gives dates, and not only those that pyreadstat knows."""
         return self.reading_version >= _OFFICE_READING
+
+    @property
+    def ignores_padding(self) -> bool:
+        """Whether 1.00 and 1e+00 are spellings of 1, in any kind of column."""
+        return self.reading_version >= _PADDING_READING
+
+    def with_exact_codes(self, names: Iterable[str]) -> Self:
+        """Return the declaration with `exact_codes` in these columns too."""
+        declared = {name: self.column(name).model_copy(update={"exact_codes": True}) for name in names}
+        return self.model_copy(update={"columns": self.columns | declared}) if declared else self
 
     def column(self, name: str) -> FileColumn:
         """Return the declaration of an agreed column, or the defaults."""

@@ -8,7 +8,8 @@ from functools import lru_cache
 from fedbucket.protocol.consortium.codes import ColumnCodes
 from fedbucket.protocol.consortium.dictionaries import ColumnType, PublishedColumn
 from fedbucket.tables.dictionaries.entries import Dictionary, Entry, build_dictionary
-from fedbucket.tables.formats.normalising import fold_text, parse_number
+from fedbucket.tables.formats.normalising import fold_text, name_key, parse_number
+from fedbucket.tables.formats.spellings import find_padded_twins
 
 
 def list_published_columns(dictionary: Dictionary, person: str | None) -> list[PublishedColumn]:
@@ -42,6 +43,11 @@ def read_published_columns(
             replace(_read_column(column), level_labels=coded.level_labels, missing_codes=coded.missing_codes)
         )
     return replace(build_dictionary(source, entries, person), has_codes=codes is not None)
+
+
+def list_exact_columns(columns: Iterable[PublishedColumn]) -> set[str]:
+    """Return the `name_key` of each category whose levels show that trailing zeros matter, as 250.1 and 250.10 do."""
+    return {name_key(column.name) for column in columns if find_padded_twins(column.levels)}
 
 
 def describe_column(entry: Entry) -> str:

@@ -1,11 +1,13 @@
 """Respell a column's cells before the schema sees them, so that no schema can tell twins such as 1 and 1.0 apart.
 
-A cell's new text depends only on its `plain_spelling`. Whatever levels, labels, missing codes, criteria or date formats
-then read it, they read its twins alike. Only `twin_levels` of `[file]` makes an exception.
+A cell's new text depends only on the spelling that its twins share. Whatever levels, labels, missing codes, criteria or
+date formats then read it, they read its twins alike.
+Only `[file]` makes exceptions: `twin_levels`, and a column's `exact_codes`.
 """
 
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 
@@ -15,12 +17,13 @@ from numpy.typing import NDArray
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.formats.raw import Indices, RawColumn
 from fedbucket.tables.formats.reading import Block
-from fedbucket.tables.formats.spellings import find_twins, plain_spelling
+from fedbucket.tables.formats.spellings import find_padded_twins, find_twins, plain_spelling, unpadded_spelling
 
 Respell = Callable[[str], str]
 
 _ISO_DAY = re.compile(r"\s*([0-9]{4}-[0-9]{2}-[0-9]{2})(?:[ T][0-9]{2}:[0-9]{2}.*)?\s*")
 _DAY_AND_TIME_FORMAT = re.compile(r"%Y-%[md]-%[md](.*)")
+_DECIMAL_DATE = re.compile(r"[0-9]+(?P<mark>[.,])(?P<fraction>[0-9]+)")  # such as 12.2001
 _MIDNIGHT = datetime(2001, 12, 31, tzinfo=UTC)
 
 
@@ -60,10 +63,23 @@ class _RespelledCells(RawColumn):
 
 
 def respell_cells(
-    cells: RawColumn, name: str, column: Numeric | Category | Date | None, declared: FileFormat
+    cells: RawColumn, name: str, column: Numeric | Category | Date | None, declared: FileFormat, thousands: str
 ) -> RawColumn:
     """Return a column of `table.version = 2` as it is parsed. `column` is None unless the schema lists it."""
-    return _RespelledCells(cells, _choose_respelling(name, column, declared))
+    spell: Respell = plain_spelling
+    if not keeps_padding(name, column, declared):
+        spell = partial(unpadded_spelling, thousands=thousands)
+        if isinstance(column, Date):
+            spell = _pad_dates(spell, declared.column(name).date_format or declared.date_format or column.format)
+    return _RespelledCells(cells, _choose_respelling(name, column, declared, spell))
+
+
+def keeps_padding(name: str, column: Numeric | Category | Date | None, declared: FileFormat) -> bool:
+    """Return whether 250.1 and 250.10 stay apart in a column. Under privacy, the study has no say in that."""
+    in_file = declared.column(name)
+    if not declared.ignores_padding or in_file.exact_codes or find_padded_twins(in_file.levels or ()):
+        return True
+    return declared.twin_levels and _has_exact_codes(column)
 
 
 def respell_text_block(table: Table, block: Block, declared: FileFormat) -> Block:
@@ -76,7 +92,7 @@ def respell_text_block(table: Table, block: Block, declared: FileFormat) -> Bloc
         if isinstance(column, Date):
             respell: Respell = partial(_respell_date, midnight=_format_midnight(column.format))
         else:
-            respell = _choose_respelling(name, column, FileFormat(twin_levels=declared.twin_levels))
+            respell = _choose_respelling(name, column, FileFormat(twin_levels=declared.twin_levels), plain_spelling)
         spellings = {text: respell(text) for text in set(block[name])}
         respelled[name] = [spellings[text] for text in block[name]]
     return respelled
@@ -84,28 +100,35 @@ def respell_text_block(table: Table, block: Block, declared: FileFormat) -> Bloc
 
 def with_twin_levels(declared: FileFormat, table: Table) -> FileFormat:
     """Return the declaration for rows that need no differential privacy: twins that are both listed stay apart."""
-    if any(find_twins(_list_texts(name, column, declared)) for name, column in table.columns.items()):
-        return declared.model_copy(update={"twin_levels": True})
+    for name, column in table.columns.items():
+        if _has_exact_codes(column) or find_twins(_list_texts(name, column, declared), unpadded_spelling):
+            return declared.model_copy(update={"twin_levels": True})
     return declared
 
 
-def _choose_respelling(name: str, column: Numeric | Category | Date | None, declared: FileFormat) -> Respell:
-    """Return a function that spells a cell as the schema or the declaration lists its value, or else plainly."""
+def _has_exact_codes(column: Numeric | Category | Date | None) -> bool:
+    return isinstance(column, Category) and column.exact_codes
+
+
+def _choose_respelling(
+    name: str, column: Numeric | Category | Date | None, declared: FileFormat, spell: Respell
+) -> Respell:
+    """Return a function that spells a cell as the schema or the declaration lists its value, or else by `spell`."""
     listed = _list_texts(name, column, declared)
     kept = set(listed) if declared.twin_levels else set()
     listed_by_plain: dict[str, str] = {}
     for text in listed:
-        plain = plain_spelling(text)
+        plain = spell(text)
         if plain == text or plain not in listed_by_plain:  # of two listed twins, the plain one gets the rows
             listed_by_plain[plain] = text
 
     def respell(cell: str) -> str:
         if kept and cell.strip() in kept:
             return cell
-        plain = plain_spelling(cell)
+        plain = spell(cell)
         return listed_by_plain.get(plain, plain)
 
-    return respell if listed else plain_spelling
+    return respell if listed else spell
 
 
 def _list_texts(name: str, column: Numeric | Category | Date | None, declared: FileFormat) -> list[str]:
@@ -119,6 +142,24 @@ def _list_texts(name: str, column: Numeric | Category | Date | None, declared: F
     if column is not None:
         texts += column.missing_codes
     return [text.strip() for text in texts]
+
+
+def _pad_dates(spell: Respell, date_format: str | None) -> Respell:
+    """Return `spell`, followed by the zeros that a format such as "%m.%Y" needs, because 12.2020 is also a number."""
+    example = None
+    with suppress(ValueError):  # such a format reads no date
+        example = _DECIMAL_DATE.fullmatch(_MIDNIGHT.strftime(date_format or ""))
+    if example is None:
+        return spell
+    mark = example["mark"]
+    width = len(example["fraction"])
+
+    def pad(cell: str) -> str:
+        text = spell(cell)
+        whole, _, fraction = text.partition(mark)
+        return f"{whole}{mark}{fraction.ljust(width, '0')}" if (whole + fraction).isdigit() else text
+
+    return pad
 
 
 def _respell_date(cell: str, midnight: str) -> str:

@@ -5,9 +5,11 @@ from pathlib import Path
 
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, FederationSettings, FileFormat, Table
+from fedbucket.tables.detect.file_section import column_heading
 from fedbucket.tables.formats.reading import read_text_blocks
 from fedbucket.tables.formats.sources import declaration_of
-from fedbucket.tables.formats.spellings import find_twins
+from fedbucket.tables.formats.spellings import find_padded_twins, find_twins
+from fedbucket.tables.rows.respelling import keeps_padding
 
 
 def find_twin_codes(texts: Iterable[str]) -> tuple[str, str] | None:
@@ -25,6 +27,30 @@ def describe_twins(name: str, column: Category, texts: Iterable[str], declared: 
     are_apart = listed.issuperset(twins) and declared.twin_levels
     where = "here" if in_file else "in the study"
     return describe_pair(twins, where, are_apart=are_apart)
+
+
+def describe_padded_twins(
+    name: str, column: Category, texts: Iterable[str], declared: FileFormat, thousands: str
+) -> str | None:
+    """Describe two codes that the study tells apart, but that a site's file has not declared, with the remedy."""
+    if not column.exact_codes or keeps_padding(name, column, declared):
+        return None
+    twins = find_padded_twins([*column.levels, *texts], thousands)
+    if twins is None:
+        return None
+    short, long = twins
+    return (
+        f"has {short!r} and {long!r} here or in the study, which are read as one level unless you declare them: if "
+        "this file keeps such codes as text, list both in your dictionary, or declare `exact_codes = true` in "
+        f"{column_heading(name)}"
+    )
+
+
+def list_padded_levels(table: Table) -> dict[str, tuple[str, str]]:
+    """Return a pair of padded twins, such as 250.1 and 250.10, for each category that lists any."""
+    levels = {name: column.levels for name, column in table.columns.items() if isinstance(column, Category)}
+    pairs = {name: find_padded_twins(texts) for name, texts in levels.items()}
+    return {name: pair for name, pair in pairs.items() if pair}
 
 
 def list_version_1_twins(source: str | Path, table: Table) -> list[str]:

@@ -44,6 +44,8 @@ DATE_FORMATS = [None, "excel", "%Y%m%d", "%Y%m%d.0", "%Y-%m-%d", "%Y-%m-%d %H:%M
 WRITERS = {
     "rows.csv": lambda frame, path: frame.to_csv(path, index=False),
     "german.csv": lambda frame, path: frame.to_csv(path, index=False, sep=";", decimal=","),
+    "padded.csv": lambda frame, path: frame.to_csv(path, index=False, float_format="%.6f"),
+    "exponents.csv": lambda frame, path: frame.to_csv(path, index=False, float_format="%.16e"),
     "reread.csv": lambda frame, path: pd.read_csv(StringIO(frame.to_csv(index=False))).to_csv(path, index=False),
     "rows.xlsx": lambda frame, path: frame.to_excel(path, index=False),
     "rows.parquet": lambda frame, path: frame.to_parquet(path),

@@ -13,13 +13,14 @@ from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.formats.sources import Source
-from fedbucket.tables.formats.spellings import find_twins
+from fedbucket.tables.formats.spellings import find_twins, unpadded_spelling
 from fedbucket.tables.rows.encoding import parse_column
 from fedbucket.tables.rows.parsing import read_blocks, read_blocks_to_score
 from tests.support.data.tables import schema, table_of, table_settings
 from tests.support.stores.buckets import Bucket, Clock
 
 ICD = {"kind": "category", "levels": ["250.0", "250", "401"]}
+PADDED = {"kind": "category", "levels": ["250.1", "250.10"], "exact_codes": True}
 DAY = date(2024, 3, 4).toordinal()
 versions = pytest.mark.parametrize("version", [1, 2])
 
@@ -68,6 +69,75 @@ def test_a_level_matches_its_twins(tmp_path, version, twins):
 
 def test_other_codes_are_no_twins():
     assert find_twins(["250", "250.00", "250.1", "250.10", "038", "038.0", "1E10", "10000000000", "True", "1"]) is None
+
+
+@pytest.mark.parametrize(
+    "twins",
+    [
+        ["1", "1.00", "1e+00", "1.000000E+00", "    1.00"],
+        ["-250.1", "-250.10", "-2.501e+02"],
+        ["0.00001", "1e-05", "0.000010"],
+        ["100000", "1e+05", "100000.00"],
+    ],
+)
+@pytest.mark.parametrize("exact_codes", [False, True])
+def test_padding_changes_no_level_whatever_the_study_lists(tmp_path, twins, exact_codes):
+    column = {"kind": "category", "levels": ["a", *twins[:3]], "exact_codes": exact_codes}
+    assert read(tmp_path, twins, column, 2) == [1] * len(twins)
+
+
+def test_leading_zeros_and_identifiers_are_no_padding():
+    texts = ["38", "038", "038.0", "1E10", "10000000000", "1,500", "1,5", *(f"{2**70 + n}.00" for n in range(3))]
+    assert len(set(map(unpadded_spelling, texts))) == len(texts)
+
+
+@pytest.mark.parametrize(
+    ("decimal", "cells", "numbers"),
+    [
+        (".", ["1,500", "1.500", "1,2340", "$1,000.00"], [1500, 1.5, 1.234, 1000]),
+        (",", ["1.500", "1,500", "1.2340", "1234e-03"], [1500, 1.5, 1.234, 1.234]),
+    ],
+)
+def test_the_zeros_of_a_grouped_number_count(tmp_path, decimal, cells, numbers):
+    assert read(tmp_path, cells, {"kind": "numeric"}, 2, FileFormat(decimal=decimal)) == numbers
+
+
+@pytest.mark.parametrize(
+    ("form", "cells", "day"),
+    [
+        (None, ["20240304.00", "2.0240304e+07"], date(2024, 3, 4)),
+        ("%m.%Y", ["12.2020", "12.202"], date(2020, 12, 1)),
+        ("%Y.%m", ["2024.10", "2024.1", "2024.100"], date(2024, 10, 1)),
+        ("%m.%y", ["10.00", "10"], date(2000, 10, 1)),
+    ],
+)
+def test_a_date_that_is_a_number_is_read_with_any_padding(tmp_path, form, cells, day):
+    assert read(tmp_path, cells, {"kind": "date", "format": form}, 2) == [day.toordinal()] * len(cells)
+
+
+@pytest.mark.parametrize(
+    ("declared", "expected"),
+    [
+        (None, [0, 0]),
+        (FileFormat().with_exact_codes(["x"]), [0, 1]),
+        (FileFormat(columns={"x": {"levels": {"250.1": "250.1", "250.10": "250.10"}}}), [0, 1]),
+        (FileFormat(reading_version=2), [0, 1]),
+    ],
+)
+def test_only_the_site_keeps_padded_codes_apart_under_privacy(tmp_path, declared, expected):
+    settings = table_settings(table=schema({"x": PADDED}))
+    client = keep_started_reading(ClientSettings(id="a", data="rows.csv", file=declared), settings, None)
+    source = Source.of(write(tmp_path, ["250.1", "250.10"] * 30), client.file)
+    assert read(tmp_path, ["250.1", "250.10"] * 30, PADDED, 2, client.file) == expected * 30
+    warnings = " ".join(notice.line for notice in judge_table(source, table_of({"x": PADDED}, version=2)).notices)
+    assert ("declare `exact_codes = true` in [file.columns.x]" in warnings) == (declared is None)
+
+
+def test_an_exact_study_takes_no_unlisted_code_for_a_padded_level(tmp_path):
+    column = PADDED | {"levels": ["250.1", "401"]}
+    settings = table_settings(table=schema({"x": column}), privacy={"mechanism": "none"})
+    client = keep_started_reading(ClientSettings(id="a", data="rows.csv"), settings, None)
+    assert read(tmp_path, ["250.1", "250.10"], column, 2, client.file) == [0, 2]
 
 
 def test_a_missing_code_matches_its_twin(tmp_path):
