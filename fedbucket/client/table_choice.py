@@ -40,12 +40,15 @@ def select_named_table(client: ClientSettings, name: str) -> ClientSettings:
     return client.with_table(name)
 
 
+def is_own_person(client: ClientSettings, column: str) -> bool:
+    """Return whether the client has itself declared that this column identifies a person."""
+    return client.person is not None and _key_in_file(client.file, column) == _key_in_file(client.file, client.person)
+
+
 def describe_other_person(client: ClientSettings, settings: FederationSettings) -> str | None:
     """Return an objection if a federation identifies persons by another column than the client has declared."""
     column = settings.table.person if settings.table else None
-    if column is None or client.person is None:
-        return None
-    if _key_in_file(client.file, column) == _key_in_file(client.file, client.person):
+    if column is None or client.person is None or is_own_person(client, column):
         return None
     return f"table.person is {column!r}, but {client.id} identifies a person by the column {client.person!r} (person)"
 

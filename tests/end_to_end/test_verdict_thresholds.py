@@ -249,7 +249,7 @@ def test_missing_codes_cannot_aim_the_size_on_a_card(neighbours, seed):
         content = schema({"age": NUMERIC | {"missing_codes": values[:listed]}}, classes=0, target="age")
         settings = table_settings(table=content)
         checked = judge_table(file, settings.table).checked
-        return count_for_card(str(file), checked, settings.table, settings.guarantee)
+        return count_for_card(ClientSettings(id="a", data=str(file)), checked, settings.table, settings.guarantee)
 
     for listed in list_edges(declare, 0, HALF):
         assert len({declare(listed, file) for file in neighbours}) == 1, values[:listed]

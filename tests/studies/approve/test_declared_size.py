@@ -9,6 +9,7 @@ from fedbucket.client.consortium.cards import read_card_size
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.invitations import Invitation
 from fedbucket.protocol.consortium.records import Members, list_member_lists, read_members
+from fedbucket.protocol.settings import ClientSettings
 from fedbucket.studies.approve.declared_size import describe_size_below_rows, describe_size_without_rows
 from fedbucket.studies.approve.local_checks import run_local_checks
 from fedbucket.studies.approve.review import review_study
@@ -20,6 +21,7 @@ from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.rows.sizes import round_up_count, widen_for_network
 from tests.support.studies.member_folders import ID, NAME, TABLE, WEIGHTS, MemberFolders, run, text
 
+CLIENT = ClientSettings(id="alder", data="rows.csv")
 NETWORK = TABLE | {"model": "logistic", "holdout": "divided"}
 SCRIPT = {"trainer": "external", "table": None}
 
@@ -62,7 +64,7 @@ def join_again(grove, size, consortium_id=ID):
 def test_the_default_covers_all_rows_of_any_card():
     table = SimpleNamespace(holds_out_rows=True, person=None)
     for rows in [*range(1, 3000), *range(99_000, 127_000, 97)]:
-        card = count_for_card("rows.csv", SimpleNamespace(rows=rows, persons=None), table, guarantee=SimpleNamespace())
+        card = count_for_card(CLIENT, SimpleNamespace(rows=rows, persons=None), table, guarantee=SimpleNamespace())
         assert round_up_count(rows) <= widen_for_network(card) <= max(1.2 * rows, rows + 25)
 
 
@@ -73,7 +75,7 @@ def test_the_targets_gaps_move_neither_the_check_nor_the_card(tmp_path, filled):
     checked = judge_rows(grove, settings, 497, filled).checked
     assert checked.without_target == 497 - filled
     assert describe_size_below_rows(grove.member("alder"), settings, checked).endswith("client.alder.examples=500")
-    assert count_for_card("rows.csv", checked, settings.table, settings.guarantee) == 400
+    assert count_for_card(CLIENT, checked, settings.table, settings.guarantee) == 400
 
 
 @pytest.mark.lengthy
