@@ -15,7 +15,7 @@ UNREAD_LABELS = (
     "A possible cause is unread labels: in SPSS and Stata files, a labelled value, such as the end of a scale, can "
     "count as missing if the study lacks its label."
 )
-ASK_SITES = "Ask the sites whether `fedbucket check` warns of labelled codes."
+COMPARE_LABELS = "Compare the study's labels with the sites' codebooks."
 
 
 def warn_of_missing_numbers(shares: Mapping[str, float]) -> Iterator[Notice]:
@@ -27,4 +27,4 @@ def warn_of_missing_numbers(shares: Mapping[str, float]) -> Iterator[Notice]:
     lacking = [f"{name} (about {format_percent(share)})" for name, share in shares.items() if share > MANY]
     if lacking:
         sentence = f"Many values are missing in {series(lacking)}, which can bias the result."
-        yield Notice("doubtful-column", sentence, UNREAD_LABELS, ASK_SITES)
+        yield Notice("doubtful-column", sentence, UNREAD_LABELS, COMPARE_LABELS)

@@ -126,7 +126,7 @@ def _warn_of_short_follow_up(model: RegressionModel) -> Iterator[Notice]:
             "doubtful-column",
             f"Follow-up{subject} may end before {survival.time} = {time:g}.",
             "Many rows are censored in the step before. Unless others reach that time, its survival is extrapolated.",
-            "Ask the sites for their longest follow-up.",
+            "Compare that time with the follow-up that the sites' protocols plan.",
         )
 
 
