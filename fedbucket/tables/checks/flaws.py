@@ -31,6 +31,8 @@ _CAUSES = {
     "cells, and give each row its value",
     "formula": "has a formula without a stored result in {cells}, such as {example}: open the workbook in a "
     "spreadsheet program, recalculate it, and save it",
+    "overflow": "is unreadable in {cells}, such as {example}, because a date or a duration in that row holds millions "
+    "of years: correct that cell, or format it as a number",
 }
 
 

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -16,7 +17,7 @@ from fedbucket.tables.formats.sheet_extent import name_column
 from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.tables.formats.workbooks import Sheet, Workbook, find_header_row, read_headings
 
-Cause = Literal["merged", "formula"]
+Cause = Literal["merged", "formula", "overflow"]
 
 
 class LostCells(NamedTuple):
@@ -73,7 +74,11 @@ def inspect_sheet(book: Workbook, name: str, declared: FileFormat) -> SheetFacts
         describe_split_header(top_rows, title_lines),
         body.count_hidden_rows(),
         body.find_unheaded_columns(),
-        [*_group("merged", body.list_covered_cells()), *_group("formula", body.list_uncalculated_cells())],
+        [
+            *_group("merged", body.list_covered_cells()),
+            *_group("formula", body.list_uncalculated_cells()),
+            *_group("overflow", body.list_unreadable_cells()),
+        ],
         list(body.list_summaries()),
     )
 
@@ -132,6 +137,10 @@ class _Body:
 
     def _read_line(self, row: int) -> Line:
         return Line(row + 1, list(map(typed_text, self._rows[row])))
+
+    def list_unreadable_cells(self) -> Iterator[tuple[int, int]]:
+        """Yield all cells of the rows that could not be converted."""
+        return product(self._marks.unreadable_rows, range(len(self.headings)))
 
     def _select_rows(self, rows: range) -> list[int]:
         """Return those of some rows that are read."""

@@ -192,4 +192,6 @@ def typed_text(value: Any) -> str:
         return text
     if isinstance(value, date):
         return value.isoformat()
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
     return str(value)

@@ -51,6 +51,7 @@ class SheetMarks:
         formulas: the cells with a formula whose result is stored as a number, or not at all, as (row, column).
         aggregates: the cells whose formula covers several rows of their own column, as a total or an average does.
         is_uncalculated: whether the workbook asks to be calculated on opening, as one that a script has written does.
+        unreadable_rows: the rows that the library cannot convert, because of a date that is far out of range.
     """
 
     hidden_rows: list[range] = field(default_factory=list)
@@ -58,6 +59,7 @@ class SheetMarks:
     formulas: list[tuple[int, int]] = field(default_factory=list)
     aggregates: list[tuple[int, int]] = field(default_factory=list)
     is_uncalculated: bool = False
+    unreadable_rows: list[int] = field(default_factory=list)
 
 
 @dataclass

@@ -6,6 +6,9 @@ loaded again without that conversion, which is then made cell by cell.
 
 import codecs
 import math
+import mmap
+import re
+import struct
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -21,6 +24,9 @@ from fedbucket.tables.formats.date_formats import Unit, find_date_unit
 _BYTES = "ISO-8859-1"  # maps each byte to one character
 _UNICODE_STATA = (b"<release>118", b"<release>119", b"<release>12")  # earlier formats are read as Windows-1252
 _STATA_HEAD_BYTES = 64
+# An SPSS file's record of type 7 and subtype 3 has eight integers, of which the last is the code page.
+_SPSS_CODE_PAGE = re.compile(re.escape(struct.pack("<4i", 7, 3, 4, 8)) + rb".{28}(.{4})", re.DOTALL)
+_SPSS_ENCODINGS = {2: "cp1252", 3: "cp1252", 20127: "ascii", 28591: "latin-1", 28605: "iso8859-15"}
 _SPSS_EPOCH = datetime(1582, 10, 14)
 _EPOCH = datetime(1960, 1, 1)  # of Stata and SAS
 _PERIODS_PER_YEAR = {"week": 52, "month": 12, "quarter": 4, "half-year": 2}  # as Stata counts them
@@ -57,6 +63,7 @@ class StatisticalFile:
             self.names: list[str] = list(header.column_names)
             self._encoding = self._encoding or header.file_encoding or "utf-8"
         except _READ_ERRORS as error:  # a value label, which is often a cell's text, may be badly encoded
+            self._encoding = self._encoding or self._find_spss_encoding()
             header = self._read_byte_header(error)
             self.names = [self._decode(name) for name in header.column_names]
         stored_types = [header.readstat_variable_types[name] for name in header.column_names]
@@ -147,6 +154,17 @@ class StatisticalFile:
         with self._path.open("rb") as file:
             head = file.read(_STATA_HEAD_BYTES)
         return "utf-8" if any(release in head for release in _UNICODE_STATA) else "cp1252"
+
+    def _find_spss_encoding(self) -> str | None:
+        """Return the encoding that the header states. pyreadstat reports it only if every value label is valid."""
+        if self._kind != "sav" or not self._path.stat().st_size:
+            return None
+        with self._path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+            record = _SPSS_CODE_PAGE.search(content)
+            code_page = int.from_bytes(record[1], "little") if record else 0
+        with suppress(LookupError):
+            return codecs.lookup(_SPSS_ENCODINGS.get(code_page, f"cp{code_page}")).name
+        return None
 
     def _load_with_invalid_dates(self, name: str) -> Loaded:
         stored = self.load_stored([name])

@@ -88,7 +88,8 @@ def _make_convertible(column: Any) -> Any:
         # Arrow would convert all cells to the first one's type, so that one date turns every number into a date.
         is_mixed = sys.modules["pandas"].api.types.infer_dtype(column) in ("mixed", "mixed-integer")
         is_extension = isinstance(arrow_type, pa.ExtensionType)  # such as periods or intervals
-        needs_text = is_extension or (is_mixed and not pa.types.is_nested(arrow_type))
+        has_own_zones = column.dtype == object and getattr(arrow_type, "tz", None) is not None  # or the first's zone
+        needs_text = is_extension or has_own_zones or (is_mixed and not pa.types.is_nested(arrow_type))
     except pa.ArrowException, OverflowError:  # such as mixed types, or integers beyond 64 bits
         needs_text = True
     if needs_text:
