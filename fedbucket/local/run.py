@@ -14,7 +14,7 @@ from fedbucket.client.blocks import ClientBlocks, close_clusters
 from fedbucket.client.consortium.budgets import list_charged_events
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.deployment.self_hosted.retention import list_working_files, remove_files
+from fedbucket.deployment.self_hosted.retention import list_working_files, remove_abandoned_files, remove_files
 from fedbucket.learners.kind import Functions
 from fedbucket.local.delivery import Chaos, Queue
 from fedbucket.local.doubtful_columns import with_column_warning
@@ -149,6 +149,7 @@ def _choose_run_folder(folder: FederationFolder, path: Path, *, simulate: bool, 
 def _remove_working_files(run: RunFolder, settings: FederationSettings) -> None:
     for client in settings.roster:
         state = run.state(client)
+        remove_abandoned_files(state)
         files_by_study = list_working_files(state, settings.name)
         remove_files(state, files_by_study.get(settings.name, []))
 

@@ -46,6 +46,7 @@ _DISCONNECTED_ERRORS = {errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.EHO
 # after that, its creator has crashed or a backup links to it.
 _LINK_TIMEOUT = 0.1
 _POLL_INTERVAL = 0.001  # seconds between polls
+_ABANDONED_AFTER = 300  # seconds without a write, after which a temporary file's writer counts as killed
 
 _Result = TypeVar("_Result")
 
@@ -175,6 +176,15 @@ class FileStore:
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
             _access_file(self._path(key), Path.unlink)
             self._sync_names(self._path(key).parent)
+
+    def remove_abandoned_files(self) -> None:
+        """Remove the temporary files of killed writers. `remove` misses those whose object was never created."""
+        for temporary in list((self.root / TEMPORARY).glob("*")):
+            with suppress(FileNotFoundError):
+                idle_seconds = time.time() - temporary.stat().st_mtime  # noqa: TID251 - the system has set that time
+                if idle_seconds > _ABANDONED_AFTER:
+                    temporary.unlink()
+                    self._sync_names(temporary.parent)
 
     def _remove_temporary_files(self, key: str) -> None:
         """Remove the temporary files of `key` that a killed writer has left: they may hold a private key."""

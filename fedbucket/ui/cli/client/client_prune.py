@@ -49,6 +49,7 @@ def command(client: Path, yes: bool, federation: str | None = None, delete: bool
     with plain_errors():
         settings = read_client(client)
         state = require_state(client, settings)
+        retention.remove_abandoned_files(state)
         if federation is not None:
             _delete_study(client, settings, state, federation, yes)
             return
