@@ -37,7 +37,6 @@ WarningCode = Literal[
     "small-counts",
     "event-times",
     "weak-delta",
-    "open-emulator",
     # One site's decision to approve a study.
     "new-members",
     "table-missing",

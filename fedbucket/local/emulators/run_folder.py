@@ -73,7 +73,7 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
         if not is_kept:
             shutil.rmtree(earlier)
         (run.path / _MARKER_FILE).touch()
-        run.logs.mkdir()
+        run.logs.mkdir(mode=0o700)  # an error may quote a URL with the emulator's secret
         yield earlier if is_kept else None
 
 

@@ -1,6 +1,7 @@
 """Start a storage emulator for each cloud that an emulated federation uses, and create and fill the buckets."""
 
 import os
+import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -15,12 +16,16 @@ from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid
 from fedbucket.reports.runs.folder import RunFolder
 
+_SECRET_BYTES = 16
+
 
 @contextmanager
 def running_storage(
     placement: Placement, run: RunFolder, router: Router, on_created: Callable[[ObjectCreated], None]
 ) -> Iterator[list[Emulator]]:
     """Run the emulators with all buckets, and point this process and its children at them.
+
+    The buckets hold rows, so each emulator demands a secret that only its environment variables contain.
 
     Args:
         run: the run's folder, with the clients' new ledgers. The ledgers and the data are copied into the buckets.
@@ -36,10 +41,11 @@ def running_storage(
         for created in from_event_grid(event):
             on_created(created)
 
+    secret = secrets.token_hex(_SECRET_BYTES)  # Azurite has a random key of its own
     factories = {
-        "gcp": lambda: gcs_emulator(on_gcs_object),
+        "gcp": lambda: gcs_emulator(on_gcs_object, secret=secret),
         "azure": lambda: azure_emulator(on_azure_blob),
-        "own hardware": s3_emulator,
+        "own hardware": lambda: s3_emulator(secret),
     }
     with ExitStack() as stack:
         needed = sorted({placement.parent, *placement.places.values()})

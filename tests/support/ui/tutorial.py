@@ -13,7 +13,7 @@ from tests.support.servers.emulating import EmulateProcess
 IN_AZURE = {
     "Google Cloud, under functions-framework": "Azure, under the Azure Functions runtime",
     "gs://": "az://emulator/",
-    "STORAGE_EMULATOR_HOST=http://127.0.0.1:27272": "AZURE_STORAGE_CONNECTION_STRING=…",
+    "STORAGE_EMULATOR_HOST=http://emulator:…@127.0.0.1:27272": "AZURE_STORAGE_CONNECTION_STRING=…",
     "$ fedbucket emulate": "$ fedbucket emulate --cloud azure",
 }
 

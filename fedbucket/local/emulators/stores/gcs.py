@@ -14,6 +14,7 @@ import json
 import logging
 import re
 import sys
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -27,7 +28,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from gcp_storage_emulator.server import RequestHandler
 
-from fedbucket.local.emulators.hosts.serving import serve
+from fedbucket.local.emulators.hosts.serving import USER, WITHOUT_SECRET, is_equal, read_secret, serve
 from fedbucket.local.emulators.stores.gcs_objects import LARGE_BYTES, PersistentStorage, SpillingStorage
 from fedbucket.local.emulators.stores.gcs_requests import (
     OBJECT,
@@ -71,14 +72,23 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
     _download: tuple[IO[bytes], int] | None = None  # the open file and the length of the current response's body
 
     def parse_request(self) -> bool:
-        """Read the headers, and refuse another web site's request, whatever its method."""
+        """Read the headers, and refuse another web site's or another user's request, whatever its method."""
         if not super().parse_request():
             return False
-        if is_local_request(self.headers.get("Host", ""), self.headers.get("Origin")):
+        is_local = is_local_request(self.headers.get("Host", ""), self.headers.get("Origin"))
+        if is_local and self._take_secret():
             return True
         self.path = "/"  # otherwise `end_headers` would show whether the object exists
-        self.send_error(HTTPStatus.FORBIDDEN, explain=FOREIGN_REQUEST)
+        self.send_error(HTTPStatus.FORBIDDEN, explain=WITHOUT_SECRET if is_local else FOREIGN_REQUEST)
         return False
+
+    def _take_secret(self) -> bool:
+        """Return whether the request has the secret as its URL's password, or none is required."""
+        if not read_secret():
+            return True
+        login = f"{USER}:{read_secret()}"
+        self._set_header("Host", f"{login}@{self.headers['Host']}")  # from which the emulator builds its links
+        return is_equal(self.headers.get("Authorization", ""), f"Basic {b64encode(login.encode()).decode()}")
 
     def do_GET(self) -> None:
         self._serve_under_lock(super().do_GET)

@@ -14,7 +14,7 @@ from typing import Any
 from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
 from werkzeug.serving import make_server
 
-from fedbucket.local.emulators.hosts.serving import serve
+from fedbucket.local.emulators.hosts.serving import WITHOUT_SECRET, is_equal, read_secret, serve
 from fedbucket.loopback import FOREIGN_REQUEST, is_local_request
 
 _Application = Callable[[dict[str, Any], Any], Iterable[bytes]]
@@ -48,9 +48,23 @@ def with_origin_check(application: _Application) -> _Application:
     return checked
 
 
+def with_secret_check(application: _Application) -> _Application:
+    """Wrap the application so that it refuses requests whose access key is not the secret, if there is one."""
+
+    def checked(environment: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+        _, _, credential = environment.get("HTTP_AUTHORIZATION", "").partition("Credential=")
+        access_key, _, _ = credential.partition("/")
+        if not read_secret() or is_equal(access_key, read_secret()):
+            return application(environment, start_response)
+        start_response("403 Forbidden", [("Content-Type", "text/plain")])
+        return [WITHOUT_SECRET.encode()]
+
+    return checked
+
+
 def main() -> None:
     logging.getLogger("werkzeug").setLevel(logging.CRITICAL)
-    application = one_at_a_time(DomainDispatcherApplication(create_backend_app))
+    application = with_secret_check(one_at_a_time(DomainDispatcherApplication(create_backend_app)))
     serve(make_server("127.0.0.1", int(sys.argv[1]), with_origin_check(application), threaded=True))
 
 

@@ -55,8 +55,8 @@ def command(
 
     FEDERATION is a federation.toml, with the sites' settings in clients/ beside it. A storage emulator's events trigger
     the same functions that you would deploy. For a task or a table, each site trains in a function too. With trainer =
-    "external", it waits for your scripts. Everything listens on 127.0.0.1 and needs no credentials, so other users of
-    this machine can reach the buckets.
+    "external", it waits for your scripts. Everything listens on 127.0.0.1, and the buckets demand a secret that the
+    printed environment variable contains.
 
     A study of over 5 rounds shows the events of its first round, and then only its progress and any problem.
 
@@ -76,7 +76,6 @@ def command(
         run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
         with claim_folder(run, keep_earlier=True) as earlier_run_folder:
             echo_lines([f"Emulating {folder.settings.name} on this machine, as in {_CLOUDS[cloud]}"])
-            echo_lines([_describe_exposure(folder.settings.is_external).line])
             if earlier_run_folder is not None:
                 echo_lines([f"The earlier run is now in {_format_path(earlier_run_folder)}"])
 
@@ -116,14 +115,6 @@ def _follow_and_save(local: "LocalCloud", stops_on_failure: bool) -> tuple[dict[
         with suppress(OSError):  # the terminal may have closed
             click.echo("\nThe emulator stops once the run is saved. Press Ctrl-C again to stop without a report.")
         return local.save_results(), True
-
-
-def _describe_exposure(is_external: bool) -> Notice:
-    if is_external:
-        warning = "Other users of this machine can read the models and updates, and any rows in its buckets."
-    else:
-        warning = "Other users of this machine can read the sites' rows in its buckets."
-    return Notice("open-emulator", warning)
 
 
 def _describe_start(local: "LocalCloud", run: EmulatedRun) -> Iterator[str]:
