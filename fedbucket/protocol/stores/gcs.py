@@ -8,6 +8,7 @@ a writer recognises its own object after a lost response. `CloudStore` has the r
 share.
 """
 
+import base64
 import math
 import os
 import re
@@ -20,6 +21,7 @@ from subprocess import TimeoutExpired
 from typing import Any, BinaryIO, TypeVar
 
 import google.auth
+import google_crc32c
 from google.api_core.exceptions import GoogleAPIError
 from google.auth.credentials import AnonymousCredentials, with_scopes_if_required
 from google.auth.exceptions import GoogleAuthError
@@ -266,12 +268,17 @@ class _ResumableUpload:
         self._http = http
         self._url = url
         self._size = size
+        self._checksum: Any = google_crc32c.Checksum()  # type: ignore[no-untyped-call]  # the CRC32C of all parts so far
+        self._summed = 0  # bytes in `_checksum`
         self._part_offset = 0  # bytes in all completed parts
         self._stored: int | None = 0  # bytes that the store has; None after a lost response
 
     def send(self, part: bytes) -> None:
         """Upload the next part. A repeated call sends only the bytes that the store does not have yet."""
         end = self._part_offset + len(part)
+        if self._summed < end:
+            self._checksum.update(part)
+            self._summed = end
         if self._stored is None:
             self._stored = self._request(f"bytes */{self._size}", b"")  # only asks how many bytes have arrived
         while self._stored < end:
@@ -296,10 +303,13 @@ class _ResumableUpload:
 
     def _request(self, content_range: str, data: bytes) -> int:
         """Send one request of the upload, and return how many bytes the store has: all, once the object exists."""
+        headers = {"Content-Range": content_range}
+        if self._summed == self._size:  # the store then creates the object only if it has received these very bytes
+            headers["X-Goog-Hash"] = f"crc32c={base64.b64encode(self._checksum.digest()).decode()}"
         response = self._http.put(
             self._url,
             data=data,
-            headers={"Content-Range": content_range},
+            headers=headers,
             timeout=(CONNECT, READ),
             allow_redirects=False,
         )

@@ -299,6 +299,9 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         error_status = self._check_preconditions(target)
         if error_status:
             return HTTPStatus.PRECONDITION_FAILED
+        _, has_checksum, checksum = self.headers.get("X-Goog-Hash", "").partition("crc32c=")
+        if has_checksum:  # the emulator checks only one in the object's metadata
+            self.storage.resumable[session]["crc32c"] = checksum.partition(",")[0]
         return None
 
     def _try_resolve_range(self, target: Target) -> bool:
