@@ -25,6 +25,7 @@ from tests.simulation.world import World
 SCHEDULES = 80  # about three seconds
 MASKED_SEED = 9  # a schedule with DP and secure aggregation, which draws the most randomness
 ROLLBACK_SEED = 763657328741  # a site is rolled back, and then asked for shares in a round without its upload
+PRUNED_SEED = 559454042863  # a slow sweep reads its release back after the site has pruned it
 REPLACED_SEED = 68321852216
 REPLACED_UPLOAD = {  # an upload is lost, and the parent rejects another file under its key
     "clients": "4",
@@ -58,6 +59,13 @@ def test_site_without_an_upload_notices_its_rollback(monkeypatch: pytest.MonkeyP
     assert run(ROLLBACK_SEED).law is None
     monkeypatch.setattr("fedbucket.client.masking.unmasking._list_earlier_uploads", lambda *_: [])
     assert run(ROLLBACK_SEED).law is not None, "the draws have changed, so this seed no longer shows the fault"
+
+
+@pytest.mark.lengthy
+def test_a_slow_sweep_does_not_miss_its_pruned_release(monkeypatch: pytest.MonkeyPatch):
+    assert run(PRUNED_SEED).law is None
+    monkeypatch.setattr("fedbucket.client.release.NotFound", ZeroDivisionError)
+    assert run(PRUNED_SEED).law is not None, "the draws have changed, so this seed no longer shows the fault"
 
 
 @pytest.mark.lengthy
