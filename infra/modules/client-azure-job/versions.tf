@@ -7,7 +7,7 @@ terraform {
     }
     azurerm = {
       source  = "hashicorp/azurerm"
-      version = ">= 4.55, < 5"
+      version = ">= 4.74, < 5"
     }
   }
 }

@@ -9,10 +9,9 @@ resource "azurerm_user_assigned_identity" "this" {
 }
 
 resource "azurerm_federated_identity_credential" "this" {
-  name                = "google"
-  resource_group_name = var.resource_group_name
-  parent_id           = azurerm_user_assigned_identity.this.id
-  issuer              = "https://accounts.google.com"
-  subject             = var.unique_id
-  audience            = ["api://AzureADTokenExchange"]
+  name                      = "google"
+  user_assigned_identity_id = azurerm_user_assigned_identity.this.id
+  issuer                    = "https://accounts.google.com"
+  subject                   = var.unique_id
+  audience                  = ["api://AzureADTokenExchange"]
 }

@@ -28,7 +28,7 @@ run "the_service_account_is_believed_when_google_says_so" {
     error_message = "Expected the audience of a token exchange and no other."
   }
   assert {
-    condition     = azurerm_federated_identity_credential.this.parent_id == azurerm_user_assigned_identity.this.id
+    condition     = azurerm_federated_identity_credential.this.user_assigned_identity_id == azurerm_user_assigned_identity.this.id
     error_message = "Expected the credential on this identity."
   }
 }
