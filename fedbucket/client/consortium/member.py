@@ -24,7 +24,7 @@ class Member:
         has_torch: whether this installation can train PyTorch models.
         is_array_task: returns whether a path of `list_tasks` is a NumPy task, which needs no torch.
         has_encoders: whether the libraries of the extra "encoders" are installed.
-        load_encoder: loads and checks a study's pretrained encoder, or raises.
+        build_model: builds a study's model, or loads its pretrained encoder, from its task and the parent bucket, or raises.
         check_header: raises unless a study's table exists and has the agreed columns.
         folder: the base of the relative paths in the client's settings.
         heartbeats: writes the heartbeats that show the parent that the member runs, and with which version.
@@ -39,7 +39,7 @@ class Member:
     has_torch: bool
     is_array_task: Callable[[str], bool] = lambda _: False
     has_encoders: bool = True
-    load_encoder: Callable[[FederationSettings], None] = lambda _: None
+    build_model: Callable[[FederationSettings, str, Store], None] = lambda *_: None
     heartbeats: HeartbeatSender = field(default_factory=HeartbeatSender)
     folder: Path = field(default_factory=Path)
     check_header: Callable[[FederationSettings], None] = lambda _: None

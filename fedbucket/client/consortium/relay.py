@@ -40,7 +40,7 @@ from fedbucket.client.consortium.expiry import note_clock, require_unexpired
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.consortium.offers import send_offers
 from fedbucket.client.consortium.private_keys import create_masking_key, read_signing_key
-from fedbucket.client.consortium.tasks import detect_installed, find_task, record_installed, runs_encoder
+from fedbucket.client.consortium.tasks import detect_installed, find_task, may_fail_to_build, record_installed
 from fedbucket.client.consortium.terms import study_client, study_settings
 from fedbucket.client.consortium.uncharged import compare_ledger, require_complete_ledger
 from fedbucket.client.rounds import Client
@@ -399,7 +399,7 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
 def _decide(member: Member, settings: FederationSettings, approval: Approval) -> Decision:
     """Return the signed decision for an approval.
 
-    Before answering "ready", check the table, task and encoder, reserve the privacy cost, and create the masking key.
+    Before answering "ready", check the table, task and model, reserve the privacy cost, and create the masking key.
     """
     check_approval(member, settings, approval)
     if approval.answer != "ready":
@@ -417,8 +417,8 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
     study_settings(member, settings, task, approval.other_budget)  # runs the consent checks
     if settings.uses_dp:  # only a study with DP is charged to the ledger
         require_complete_ledger(member.client, settings.name, approvals=member.approvals)
-    if runs_encoder(settings):
-        member.load_encoder(settings)
+    if may_fail_to_build(settings):
+        member.build_model(settings, task, member.open_parent(settings.name))
 
     reserve_cost(member, settings, approval)
     masking_key = None

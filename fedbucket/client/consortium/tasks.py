@@ -79,6 +79,12 @@ def detect_installed(member: Member) -> Installed:
     return Installed(tasks=tasks, has_torch=member.has_torch, array_tasks=array_tasks, lacks_encoders=lacks_encoders)
 
 
+def may_fail_to_build(settings: FederationSettings) -> bool:
+    """Return whether a study's model depends on the machine that trains it: on a task's own code, or on an encoder."""
+    has_custom_task = settings.study is not None and settings.study.task_sha256 is not None
+    return runs_encoder(settings) or (has_custom_task and not settings.is_external)
+
+
 def runs_encoder(settings: FederationSettings) -> bool:
     """Return whether a study's members run a pretrained encoder. A statistics study does not, even if it names one."""
     return settings.table is not None and settings.table.encoder is not None and find_kind(settings).needs_torch

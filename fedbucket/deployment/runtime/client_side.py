@@ -22,8 +22,8 @@ from fedbucket.client.privacy.noise import system_normals
 from fedbucket.client.private_state import open_state
 from fedbucket.client.rounds import Client
 from fedbucket.deployment.runtime.job_polling import find_job_trigger
-from fedbucket.deployment.runtime.readiness import check_header
-from fedbucket.deployment.runtime.sites import SiteUpdates, has_encoder_libraries, load_encoder
+from fedbucket.deployment.runtime.readiness import build_model, check_header
+from fedbucket.deployment.runtime.sites import SiteUpdates, has_encoder_libraries
 from fedbucket.deployment.runtime.table_copies import delete_unused_copies
 from fedbucket.deployment.runtime.timer_polling import TimerPolling
 from fedbucket.learners.kinds import task_needs_torch
@@ -140,7 +140,7 @@ def member_of(client: Client, folder: Path, source: str, data: Path | None = Non
         has_torch=find_spec("torch") is not None,
         has_encoders=has_encoder_libraries(),
         is_array_task=lambda task: not task_needs_torch(folder / task),
-        load_encoder=partial(load_encoder, SiteAccess(settings, folder)),
+        build_model=partial(build_model, SiteAccess(settings, folder, is_function=is_function)),
         check_header=partial(check_header, settings, folder, data, is_function=is_function),
     )
 

@@ -1,4 +1,4 @@
-"""Check a consortium member's table before the member tells the parent that it is ready for a study.
+"""Check a consortium member's table and model before the member tells the parent that it is ready for a study.
 
 The parent sees whether the check passes, so the check must not depend on any cell's value.
 """
@@ -11,11 +11,17 @@ from fedbucket.client.bucket_images import DigestCache, locate_images
 from fedbucket.client.consortium.approved_reading import preview_study_reading
 from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.table_choice import select_table
-from fedbucket.deployment.runtime.function_space import require_room_for_data
+from fedbucket.deployment.runtime.function_space import require_room_for_data, require_room_for_model
+from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.files import private_scratch
+from fedbucket.learners.built_in import task_file
+from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
+from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ClusterError, LimitExceeded, NotFound, TaskError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.weights.file import open_weights
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.scratch import require_space, scratch_root, temporary_folder
 from fedbucket.tables.blocks.size import count_rows, is_large
@@ -51,6 +57,22 @@ def check_header(
         raise TaskError(
             f"{site.id} is not ready for {settings.name}, because it cannot use its table {site.data}: {error}. It was "
             "not charged. Restore the table, or leave the study with `fedbucket withdraw`"
+        ) from error
+
+
+def build_model(access: SiteAccess, settings: FederationSettings, task: str, parent: Store) -> None:
+    """Raise TaskError unless this machine can build the study's model, or load its encoder. No data are read."""
+    try:
+        task_path = None if settings.uses_sums else task_file(access.folder, task)
+        open_site(settings, access, task_path).load_pretrained()
+        if access.is_function and not settings.uses_sums:
+            proposed = open_weights(parent, str(keys.InitialModel(settings.name)))
+            require_room_for_model(access.folder, settings, proposed.layout)
+    except (TaskError, LimitExceeded) as error:
+        action = "load the encoder" if settings.uses_sums else "build the model"
+        raise TaskError(
+            f"{access.client.id} is not ready for {settings.name}, because it cannot {action}: {error}. Nobody was "
+            "charged. Fix that, or leave the study with `fedbucket withdraw`"
         ) from error
 
 

@@ -49,17 +49,6 @@ def open_site(settings: FederationSettings, access: SiteAccess, task: Path | Non
     return kind.open_site(access)
 
 
-def load_encoder(access: SiteAccess, settings: FederationSettings) -> None:
-    """Load and check a study's pretrained encoder, without reading any data; raises TaskError."""
-    try:
-        open_site(settings, access, task=None).load_pretrained()
-    except TaskError as error:
-        raise TaskError(
-            f"{access.client.id} is not ready for {settings.name}, because it cannot load the encoder: {error}. Nobody "
-            "was charged. Fix that, or leave the study with `fedbucket withdraw`"
-        ) from error
-
-
 def open_agreed_site(settings: FederationSettings, access: SiteAccess) -> Site[Any]:
     """Return the site for the task in the client's agreement; raises ConsentRefused if there is none."""
     agreement = require_agreement(access.client, settings.name)

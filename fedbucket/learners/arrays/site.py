@@ -44,6 +44,9 @@ class ArraySite(Site[Weights]):
     def check(self) -> PreflightResult:
         return self._training.run_preflight(self.settings)
 
+    def load_pretrained(self) -> None:
+        self._task.initial_weights(self.settings.train.seed)
+
     def check_test_set(self, test: str) -> None:
         # `measure` raises if the task cannot evaluate this test set. The metrics themselves are not needed.
         self.measure(self._task.initial_weights(self.settings.train.seed), test)

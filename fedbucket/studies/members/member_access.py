@@ -15,7 +15,7 @@ from pathlib import Path
 from fedbucket.client.consortium import copies
 from fedbucket.client.consortium.approvals import departure_reason, find_approval, find_departure, has_ended
 from fedbucket.client.consortium.member import Member
-from fedbucket.client.consortium.tasks import list_approvable_files, read_installed, runs_encoder
+from fedbucket.client.consortium.tasks import list_approvable_files, may_fail_to_build, read_installed
 from fedbucket.client.rounds import Client
 from fedbucket.deployment.runtime.client_side import deployed, member_of
 from fedbucket.deployment.runtime.sites import has_encoder_libraries
@@ -161,17 +161,17 @@ def relay_decision(path: Path, member: Member, study: str) -> str | None:
         member_with_keys = member_of(member.client, path.resolve().parent, str(path))
         relay.clean_up(member_with_keys)
         erase_ended_studies(member_with_keys)
-        if _awaits_encoder(member, study):
-            return "`fedbucket client run` does that at its next poll, once it has loaded the encoder"
+        if _awaits_model(member, study):
+            return "`fedbucket client run` does that at its next poll, once it has built the model"
         relay.prepare_study(member_with_keys, study)  # this sends the decision
     except (FedbucketError, OSError) as error:
         return f"`fedbucket client run` retries at its next poll ({error})"
     return None
 
 
-def _awaits_encoder(member: Member, study: str) -> bool:
-    """Return whether an approved study needs an encoder, which only the process that trains can try to load."""
-    return not has_ended(member, study) and runs_encoder(copies.read_copied_proposal(member, study))
+def _awaits_model(member: Member, study: str) -> bool:
+    """Return whether an approved study has a model that only the process that trains can try to build."""
+    return not has_ended(member, study) and may_fail_to_build(copies.read_copied_proposal(member, study))
 
 
 def describe_relay(not_sent: str | None) -> str:

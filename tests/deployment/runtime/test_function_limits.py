@@ -3,16 +3,19 @@
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 
 import pytest
 
 from fedbucket.client.attempts import attempting, begin_attempt, has_failed
 from fedbucket.deployment.runtime.azure_layout import LIBRARY_FOLDER
+from fedbucket.deployment.runtime.function_space import require_room_for_model
 from fedbucket.deployment.runtime.readiness import check_header
 from fedbucket.protocol import keys
-from fedbucket.protocol.errors import AccessDenied, StoreUnavailable, TaskError
+from fedbucket.protocol.errors import AccessDenied, LimitExceeded, StoreUnavailable, TaskError
 from fedbucket.protocol.settings import ClientSettings
 from fedbucket.protocol.stores import gcs, open_store
+from fedbucket.protocol.weights.layout import Layout, Tensor
 from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import federation_settings
 
@@ -50,6 +53,19 @@ def test_a_site_is_not_ready_if_its_data_do_not_fit(tmp_path, monkeypatch, cloud
     check_header(*arguments, is_function=False)
     with pytest.raises(TaskError, match=r"not charged.*71.*--job"):
         check_header(*arguments, is_function=True)
+
+
+@pytest.mark.parametrize(("cloud", "download", "fits"), [("gcp", 0, True), ("gcp", 500, False), ("azure", 500, True)])
+def test_a_download_counts_against_the_memory_in_google_cloud(tmp_path, monkeypatch, cloud, download, fits):
+    monkeypatch.setattr("fedbucket.deployment.runtime.function_space.memory_bytes", lambda: 4 * 2**30)
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hub"))
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
+    write_sparse(tmp_path / "hub/blobs/weights", download)
+    (tmp_path / "hub/model.safetensors").symlink_to(tmp_path / "hub/blobs/weights")
+    write_sparse(tmp_path / "app" / ("host.json" if cloud == "azure" else "main.py"), 0)
+    model = Layout({"weight": Tensor("weight", "F32", (125, 10**6), begin=0, end=0)}, {}, data_begin=0, size=0)
+    with nullcontext() if fits else pytest.raises(LimitExceeded, match=r"including 500.MB of downloads.*--job"):
+        require_room_for_model(tmp_path / "app", federation_settings(), model)
 
 
 def test_a_function_does_not_look_at_the_data_of_a_script(tmp_path, monkeypatch):

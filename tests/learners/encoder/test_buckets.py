@@ -241,7 +241,7 @@ def test_member_is_ready_only_after_loading_the_encoder(tmp_path, caplog):
     parties.parent(f"admit {parties.card('north')}")
     parties.parent("start skin/federation.toml --purpose why")
     approved = parties.run("north", f"approve client.toml --yes --fingerprint {parties.members.fingerprint}")
-    assert "once it has loaded the encoder" in approved
+    assert "once it has built the model" in approved
     decision = str(keys.Decision("cardio.skin", "north"))
     parties.run("north", "client run client.toml --once", status=1)
     assert "cannot load the encoder" in caplog.text

@@ -3,9 +3,10 @@
 import numpy as np
 import pytest
 
+from fedbucket.client import round_memory
+from fedbucket.client.round_memory import forecast_site_memory
 from fedbucket.protocol.weights.layout import Layout, Tensor
-from fedbucket.studies.propose import site_memory
-from fedbucket.studies.propose.site_memory import forecast_site_memory, note_site_memory
+from fedbucket.studies.propose.site_memory import note_site_memory
 from tests.support.federations.connected import Federation, create, run_successfully
 from tests.support.neural.tasks import study
 from tests.support.studies.member_folders import MemberFolders
@@ -29,6 +30,12 @@ def test_a_note_above_half_of_a_function_and_a_warning_above_all_of_it(millions,
         text = " ".join(str(notice).split())
         assert f"about {figure} GiB" in text
         assert all(word in text for word in ("Activations", "memory_gib", "--job"))
+
+
+def test_a_download_counts_in_both_clouds():
+    (notice,) = note_site_memory(study("none"), describe_model(125))
+    text = " ".join(notice.detail.split())
+    assert "Google Cloud needs 4.4 GiB, and one in Azure has no room" in text
 
 
 def test_a_model_that_only_azure_cannot_hold_has_both_figures():
@@ -56,7 +63,7 @@ def test_the_forecast_follows_the_method_and_the_precision():
 @pytest.fixture
 def heavy_weights(monkeypatch):
     """Make a hundred weights need 5 GiB, so that no large model has to be built."""
-    monkeypatch.setattr(site_memory, "_BYTES_PER_WEIGHT", 0.046 * 2**30)
+    monkeypatch.setattr(round_memory, "_BYTES_PER_WEIGHT", 0.046 * 2**30)
 
 
 @pytest.mark.usefixtures("heavy_weights")
