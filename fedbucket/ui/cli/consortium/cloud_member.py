@@ -16,6 +16,7 @@ import click
 from fedbucket.deployment.cloud.account_setup import OwnBucket
 from fedbucket.deployment.cloud.member_package import (
     add_encoder_requirements,
+    add_reader_requirements,
     add_tasks,
     build_package,
     undoing_on_error,
@@ -149,6 +150,7 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
         add_tasks(root.folder, tasks, options.requirements)
         if needs_encoders:
             add_encoder_requirements(root.folder)
+        add_reader_requirements(root.folder, draft.settings)
         build_package(root.folder, record.cloud, options.libraries, click.echo, has_job=bool(variables.get("job")))
         if options.upload:  # last, so that a table is uploaded only after every check
             draft = _upload_table(root, record, draft, options)
