@@ -119,7 +119,7 @@ variable "schedule" {
 }
 
 variable "memory_mb" {
-  description = "Memory of an instance in MB: 512, 2048 or 4096; it does not grow with the model."
+  description = "Memory of an instance in MB: 512, 2048 or 4096; a round's output counts against it once that exceeds about 600 MB."
   type        = number
   default     = 2048
 }

@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.storage import forecast_storage
+from fedbucket.studies.propose.storage import forecast_storage, note_azure_memory, note_large_storage
 from tests.support.federations.connected import Federation, create, run_successfully
 from tests.support.neural.linear import PROTECTED, answer
+from tests.support.neural.tasks import study
 from tests.support.studies.member_folders import MemberFolders
 
 WIDTH = 200_000
@@ -72,3 +73,19 @@ def test_review_states_large_storage(tmp_path):
 
 def test_start_is_silent_about_small_storage(tmp_path):
     assert "prune" not in Federation(tmp_path, initial=INITIAL).start_output
+
+
+def describe_model(millions):
+    size = 4 * millions * 10**6
+    return layout.Layout({"weight": layout.Tensor("weight", "F32", (millions, 10**6), 0, size)}, {}, 0, size)
+
+
+def test_the_note_counts_checkpoints():
+    (notice,) = note_large_storage(study("none"), describe_model(1100))
+    assert "checkpoints at the site, up to 352" in notice.detail
+
+
+@pytest.mark.parametrize(("url", "millions", "notes"), [("az://a/b", 200, 1), ("az://a/b", 20, 0), ("gs://b", 200, 0)])
+def test_only_a_large_output_needs_memory_and_only_in_azure(url, millions, notes):
+    notices = note_azure_memory(study("none"), describe_model(millions), url)
+    assert ["needs up to 960" in notice.sentence for notice in notices] == [True] * notes
