@@ -24,7 +24,7 @@ class Member:
         has_torch: whether this installation can train PyTorch models.
         is_array_task: returns whether a path of `list_tasks` is a NumPy task, which needs no torch.
         has_encoders: whether the libraries of the extra "encoders" are installed.
-        build_model: builds a study's model from its task, or loads its pretrained encoder. It raises on a failure.
+        build_model: builds a study's model or loads its encoder, from its task and the parent bucket, or raises.
         check_header: raises unless a study's table exists and has the agreed columns.
         folder: the base of the relative paths in the client's settings.
         heartbeats: writes the heartbeats that show the parent that the member runs, and with which version.
