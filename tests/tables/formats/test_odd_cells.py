@@ -96,13 +96,11 @@ def test_a_badly_encoded_text_in_spss_is_only_one_cell(tmp_path):
     assert read(path, "größe") == ["café", "Пётр", "X��X"]
 
 
-def test_a_badly_encoded_label_in_spss_needs_a_declared_encoding(tmp_path):
+def test_a_badly_encoded_label_in_spss_spoils_only_itself(tmp_path):
     path = tmp_path / "rows.sav"
     pyreadstat.write_sav(pd.DataFrame(ROWS), str(path), variable_value_labels={"y": {0: "é", 1: "XXXX"}})
     spoil(path)
-    with pytest.raises(TaskError, match="declare `encoding`"):
-        read(path, "y")
-    assert read(Source.of(path, FileFormat(encoding="utf-8")), "y") == ["é", "X��X"]
+    assert read(path, "y") == read(Source.of(path, FileFormat(encoding="utf-8")), "y") == ["é", "X��X"]
 
 
 @pytest.mark.parametrize("suffix", WRITERS)
@@ -162,15 +160,11 @@ def test_new_names_a_last_column_without_a_heading(tmp_path, options):
     assert "'column 3': it has values but no heading" in output
 
 
-@pytest.mark.parametrize(("form", "is_refused"), [("yyyy-mm-dd", False), ("[h]:mm:ss", True)])
-def test_a_huge_number_in_a_sheet_is_refused_only_as_a_duration(tmp_path, form, is_refused):
+@pytest.mark.parametrize(("form", "age"), [("yyyy-mm-dd", "40"), ("[h]:mm:ss", "#NUM!")])
+def test_a_huge_number_in_a_sheet_spoils_at_most_its_row(tmp_path, form, age):
     book = openpyxl.Workbook()
     for row in [["age", "seen"], [30, datetime(2024, 3, 4)], [40, 1e12]]:
         book.active.append(row)
     book.active["B3"].number_format = form
     book.save(tmp_path / "rows.xlsx")
-    if is_refused:
-        with pytest.raises(TaskError, match="format it as a number"):
-            read(tmp_path / "rows.xlsx", "age")
-    else:
-        assert read(tmp_path / "rows.xlsx", "age") == ["30", "40"]
+    assert read(tmp_path / "rows.xlsx", "age") == ["30", age]

@@ -40,6 +40,7 @@ def read_levels(sites, table):
     """Return the level that the reader gives each text; None for a text that matches no level."""
     levels = [*table.columns["code"].levels, None]
     by_text = {}
+    sites.declare_exact_codes(table)  # as `new` does
     for source in sites.sources:
         for block in read_blocks(source, table, ["code"]):
             by_text |= {text: levels[index] for text, index in zip(block["code"], block["code"].values, strict=True)}
