@@ -15,6 +15,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.detect.counting import pool_counts
 from fedbucket.tables.formats.normalising import fold_text, level_key, parse_number, tidy_label, tidy_text
 from fedbucket.tables.formats.value_labels import may_mean_no_answer
 from fedbucket.tables.rows.labelled_numbers import counts_as_code, mentions_amount, states_amount
@@ -63,7 +64,7 @@ def settle_labels(proposal: SchemaProposal, sites: Sites, uncoded: LabelsByColum
         has_own_numbers = sites.has_unlabelled_cells(name)  # otherwise, the codes may only number the labels
         if has_own_numbers:
             refuse_lost_amounts(join_first_few(sites.labels), {name: labels.lost}, _IN_FILE)
-        rows_by_text = sum(sites.values(name), Counter[str]())
+        rows_by_text = pool_counts(sites.values(name))
         public = [label for label in labels.lost.values() if has_own_numbers or rows_by_text[label] >= MIN_PERSONS]
         missing_codes = dict.fromkeys(filter(None, [*column.missing_codes, *map(tidy_label, public)]))
         columns[name] = column.model_copy(update={"level_labels": labels.listed, "missing_codes": tuple(missing_codes)})
@@ -164,7 +165,7 @@ def _name_top_codes(table: Table, sites: Sites) -> Iterator[Notice]:
     for name, column in table.columns.items():
         if not isinstance(column, Numeric) or name not in sites.names:
             continue
-        rows_by_text = sum(sites.values(name), Counter[str]())
+        rows_by_text = pool_counts(sites.values(name))
         frequent = {text for text, rows in rows_by_text.items() if rows >= MIN_PERSONS}
         top_codes = sorted(filter(is_top_code, frequent.difference(sites.list_label_texts(name))))
         if top_codes:

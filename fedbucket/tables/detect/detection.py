@@ -5,15 +5,20 @@ read, so it runs only while a study is prepared or a file is checked, and never 
 """
 
 import math
+import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date
+from itertools import compress, filterfalse
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, FileFormat, Table
+from fedbucket.tables.detect.counting import count_rows
 from fedbucket.tables.detect.label_headers import declare_labelled_names
 from fedbucket.tables.detect.layout import Layout, detect_layout, skip_asides, survey_rows
 from fedbucket.tables.detect.missing_codes import find_missing_codes
@@ -28,6 +33,7 @@ MOSTLY = 0.95  # the share of a column's values that must parse for it to count 
 DAY_FIRST = "%d/%m/%Y"
 MONTH_FIRST = "%m/%d/%Y"
 _ENCODINGS = ("cp1250", "mac_roman", "cp850", "cp1251", "cp1253", "cp1254", "cp1257", "shift_jis", "gb18030", "euc_kr")
+_PLAIN_DECIMAL = re.compile(r"-?\d+(?:\.(?:\d{0,2}|\d{4,}))?")  # such as 1.5, but not the ambiguous 1.234
 _PROBED_DATES = 20  # a format is tried on a whole column only if it reads one of this many most frequent texts
 
 
@@ -233,17 +239,20 @@ def _collect_decimal_evidence(texts: Counter[str], least_cells: int) -> dict[str
     """
     examples = {}
     cells = Counter[str]()
-    for text, rows in texts.items():
-        whole, point, fraction = text.partition(".")
-        # To save time, skip a plain decimal such as 1.5 once the point is proven. With three digits after the point, as
-        # in 1.234, the cell could be ambiguous, and must still be examined.
-        is_point_proven = cells["."] >= least_cells
-        adds_nothing = is_point_proven and whole.lstrip("-").isdigit() and len(fraction) < 3
-        has_informative_point = point and not adds_nothing
-        if "," in text or has_informative_point:
+
+    def examine(text: str) -> None:
+        if "," in text or "." in text:
             evidence = decimal_evidence(text)
             examples[evidence] = text
-            cells[evidence] += rows
+            cells[evidence] += texts[text]
+
+    remaining = iter(texts)
+    for text in remaining:
+        examine(text)
+        if cells["."] >= least_cells:
+            break
+    for text in filterfalse(_PLAIN_DECIMAL.fullmatch, remaining):  # the point is proven, so these add nothing
+        examine(text)
     return {evidence: text for evidence, text in examples.items() if cells[evidence] >= least_cells}
 
 
@@ -377,12 +386,14 @@ def read_numbers(detection: Detection, name: str) -> Counter[float]:
     mark = thousands_mark(detection.declared, name, detection.survey.separator)
     declared = detection.declared.column(name)
     codes = {parse_number(code, mark) for code in (*detection.declared.missing, *declared.missing)}
-    numbers: Counter[float] = Counter()
-    unsampled_codes = Counter(detection.survey.nines.get(name, ()))
-    for text, rows in (detection.survey.present(name) | unsampled_codes).items():
-        value = parse_number(text, mark)
-        if not math.isnan(value) and value not in codes:
-            numbers[value] += rows
+    present = detection.survey.present(name)
+    values = detection.survey.numbers(name, mark)
+    is_number = ~np.isnan(values)
+    numbers = count_rows(values[is_number].tolist(), list(compress(present.values(), is_number.tolist())))
+    unsampled_codes = [text for text in detection.survey.nines.get(name, ()) if text not in present]
+    numbers.update(parse_number(text, mark) for text in unsampled_codes)
+    for code in codes:
+        del numbers[code]
     return numbers
 
 

@@ -10,6 +10,7 @@ from heapq import nsmallest
 
 import numpy as np
 
+from fedbucket.tables.detect.counting import pool_counts
 from fedbucket.tables.formats.raw import RawColumn
 
 _MAX_DIGITS = 15
@@ -44,11 +45,14 @@ USUAL_CODES = LONG_CODES | {-float(digit) for digit in range(1, _MAX_SMALL_CODE 
 
 def find_missing_codes(numbers: Mapping[float, int]) -> list[float]:
     """Return the probable codes in ascending order, given the number of rows with each value."""
-    ordinary = {value: rows for value, rows in numbers.items() if value not in USUAL_CODES}
+    usual = numbers.keys() & USUAL_CODES
+    ordinary = dict(numbers)
+    for value in usual:
+        del ordinary[value]
     if len(ordinary) < 2:
         return []
     codes = set(_find_negative_codes(numbers))
-    for value in numbers.keys() - ordinary.keys():
+    for value in usual:
         if _is_far(value, numbers[value], ordinary) or _is_heap(value, numbers[value], ordinary):
             codes.add(value)
     if _has_nine_beyond_scale(ordinary):
@@ -61,7 +65,7 @@ def confirm_missing_codes(by_file: Sequence[Counter[float]]) -> list[list[float]
 
     A small file alone can miss a code, or take a value in its tail for one.
     """
-    pooled = sum(by_file, Counter[float]())
+    pooled = pool_counts(by_file)
     codes_by_file = [find_missing_codes(numbers) for numbers in by_file]
     pooled_codes = set(find_missing_codes(pooled))
     candidates = pooled_codes.union(*codes_by_file)
@@ -90,11 +94,11 @@ def _is_all_nines(value: float) -> bool:
 
 
 def _is_far(value: float, rows: int, ordinary: Mapping[float, int]) -> bool:
+    if value not in LONG_CODES:
+        return False
     low = min(ordinary)
     high = max(ordinary)
     distance = max(low - value, value - high)
-    if value not in LONG_CODES:
-        return False
     is_likely = len(ordinary) >= _MIN_ORDINARY_VALUES and (_is_all_nines(value) or rows > 1)
     widths = 0.5 if is_likely else 3.0
     return distance > widths * (high - low)
@@ -113,17 +117,18 @@ def _is_heap(value: float, rows: int, ordinary: Mapping[float, int]) -> bool:
 
 
 def _has_nine_beyond_scale(ordinary: Mapping[float, int]) -> bool:
+    if ordinary.get(9.0, 0) < _MIN_HEAP_ROWS:
+        return False
     points = ordinary.keys() - {9.0}
-    is_scale = len(points) > 1 and points <= set(range(_MAX_SCALE_POINT + 1))
-    return is_scale and ordinary.get(9.0, 0) >= _MIN_HEAP_ROWS
+    return len(points) > 1 and points <= set(range(_MAX_SCALE_POINT + 1))
 
 
 def _find_negative_codes(numbers: Mapping[float, int]) -> list[float]:
     """Return the negative values, if they are a few usual or repeated codes that do not continue the other values."""
-    negatives = sorted(value for value in numbers if value < 0)
-    others = {value: rows for value, rows in numbers.items() if value >= 0}
-    if not 0 < len(negatives) <= _MAX_NEGATIVE_CODES or len(others) < 2:
+    negatives = sorted([value for value in numbers if value < 0])
+    if not 0 < len(negatives) <= _MAX_NEGATIVE_CODES or len(numbers) - len(negatives) < 2:
         return []
+    others = {value: rows for value, rows in numbers.items() if value >= 0}
     unusual = set(negatives) - USUAL_CODES
     if any(value % 1 or numbers[value] < _MIN_HEAP_ROWS for value in unusual):
         return []

@@ -52,9 +52,10 @@ def describe_numeric_dates(name: str, numbers: Counter[float]) -> str | None:
     """Return a remark if nearly all of a column's numbers lie in the range of one date encoding."""
     if len(numbers) < _MIN_DISTINCT_VALUES:
         return None
+    highest = max(numbers)
     for encoding in _ENCODINGS:
         ends = encoding.named if _DATE_NAME.search(name) else encoding.usual
-        if ends is None:
+        if ends is None or highest < ends[0]:
             continue
         low, high = ends
         inside = sum(rows for value, rows in numbers.items() if low <= value <= high)

@@ -6,18 +6,20 @@ A column is sampled only if it has many distinct values. In a table that fits in
 rows of each block. In a *large* table, it is a random sample, which is thinned to keep the counts within memory.
 """
 
-import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 
 import numpy as np
 from numpy.random import Generator, default_rng  # noqa: TID251 - seeded, so that a file always has the same survey
+from numpy.typing import NDArray
 
 from fedbucket.tables.blocks.size import is_large
+from fedbucket.tables.detect.counting import count_rows
 from fedbucket.tables.detect.missing_codes import list_runs_of_nines
 from fedbucket.tables.detect.row_audit import RowAudit
-from fedbucket.tables.formats.normalising import is_missing, parse_number
+from fedbucket.tables.formats.normalising import is_missing, parse_numbers
 from fedbucket.tables.formats.raw import RawColumn, Skipped, typed_text
 from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
 from fedbucket.tables.rows.top_codes import is_top_code
@@ -68,6 +70,8 @@ class Survey:
     _rates: dict[str, float] = field(default_factory=dict)  # each column's sampling rate, for a large table
     _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
     _present: dict[str, Counter[str]] = field(default_factory=dict)  # caches the results of `present`
+    # Caches the results of `numbers`, by column and thousands mark.
+    _numbers: dict[str, dict[str, NDArray[np.float64]]] = field(default_factory=dict, compare=False)
 
     def add_block(self, block: RawBlock) -> None:
         """Count the next rows of the surveyed columns."""
@@ -138,10 +142,8 @@ class Survey:
         return max(file_share, sampling_threshold)
 
     def _count(self, name: str, cells: RawColumn) -> None:
-        counts = self.values[name]
         texts, indices = cells.distinct()
-        for text, rows in zip(texts, np.bincount(indices).tolist(), strict=True):
-            counts[text] += rows
+        self.values[name].update(count_rows(texts, np.bincount(indices).tolist()))
 
     def _apply_declared_type(self, name: str, cells: RawColumn) -> RawColumn:
         """Record what the file declares about a column, and return its cells with any durations in days."""
@@ -168,9 +170,23 @@ class Survey:
     def present(self, name: str) -> Counter[str]:
         """Return the counts of a column without its missing values."""
         if name not in self._present:
-            counts = self.values[name].items()
-            self._present[name] = Counter({text: rows for text, rows in counts if not is_missing(text)})
+            present = self.values[name].copy()
+            del present[""]  # the usual missing value, which would keep the others from being parsed at once
+            numbers = parse_numbers(present)
+            texts = list(present)
+            missing = [index for index in np.flatnonzero(np.isnan(numbers)).tolist() if is_missing(texts[index])]
+            for index in missing:
+                del present[texts[index]]
+            self._present[name] = present
+            self._numbers[name] = {",": np.delete(numbers, missing)}
         return self._present[name]
+
+    def numbers(self, name: str, thousands: str = ",") -> NDArray[np.float64]:
+        """Return the number in each text of `present`, or NaN."""
+        present = self.present(name)
+        if thousands not in self._numbers[name]:
+            self._numbers[name][thousands] = parse_numbers(present, thousands)
+        return self._numbers[name][thousands]
 
     def count_as_empty(self, name: str, is_code: Callable[[str], bool]) -> int:
         """Count a column's codes for a missing value as empty cells, and return how many there are."""
@@ -189,7 +205,7 @@ class Survey:
     def holds_numbers(self, name: str, share: float) -> bool:
         """Return whether at least `share` of a column's non-missing cells are numbers, or top codes among numbers."""
         present = self.present(name)
-        other_texts = {text for text in present if math.isnan(parse_number(text))}
+        other_texts = set(compress(present, np.isnan(self.numbers(name)).tolist()))
         if len(other_texts) == len(present):
             return False
         labels = self.label_codes.get(name, {})

@@ -71,6 +71,8 @@ def cell_to_day(cell: str, form: str | None) -> float:
 def cell_to_level(cell: str) -> str:
     """Return a cell as a category level: 1.0 becomes 1, True becomes true, and a missing-value marker is empty."""
     text = cell.strip()
+    if text[-1:] in "123456789":  # a fast path for most numbers, which none of the rules below changes
+        return text
     if text.lower() in _MISSING_MARKERS:
         return ""
     whole = _INTEGER_AS_FLOAT.fullmatch(text)

@@ -8,7 +8,11 @@ import math
 import re
 import unicodedata
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import UTC, date, datetime
+
+import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.protocol.visible import is_visible
 
@@ -225,6 +229,15 @@ def parse_number(cell: str, thousands: str = ",") -> float:
     except ValueError:
         return math.nan
     return value if math.isfinite(value) else math.nan
+
+
+def parse_numbers(cells: Collection[str], thousands: str = ",") -> NDArray[np.float64]:
+    """Return `parse_number` of each cell. That is faster if all cells take its fast path."""
+    if thousands != "." and "_" not in "".join(cells):
+        with suppress(ValueError):
+            values = np.fromiter(map(float, cells), np.float64, len(cells))
+            return np.where(np.isfinite(values), values, np.nan)
+    return np.array([parse_number(cell, thousands) for cell in cells], np.float64)
 
 
 def decimal_evidence(cell: str) -> str:

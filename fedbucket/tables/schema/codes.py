@@ -5,6 +5,7 @@ import re
 from collections import Counter
 
 from fedbucket.protocol.settings import Numeric, Table
+from fedbucket.tables.detect.counting import pool_counts
 from fedbucket.tables.schema.code_systems import names_code_system
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.value_counts import count_numbers
@@ -30,7 +31,7 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, str]:
         total_rows = sum(texts.total() for texts in texts_by_site)
         if not has_code_name and _ROWS_PER_CODE * most_distinct_at_one_site > total_rows:
             continue  # the values repeat too rarely for codes, so they need not be parsed
-        rows_by_value = sum(count_numbers(sites, name), Counter[float]())
+        rows_by_value = pool_counts(count_numbers(sites, name))
         if len(rows_by_value) <= 2:  # two values give the same model as numbers and as categories
             continue
         if has_code_name or _look_like_codes(rows_by_value):

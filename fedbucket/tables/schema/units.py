@@ -29,10 +29,11 @@ class CentralRange(NamedTuple):
 
 def find_central_range(numbers: Mapping[float, int], file: str) -> CentralRange:
     """Return a column's percentiles, given the number of rows with each value."""
-    values = sorted(numbers)
-    cumulative_rows = np.cumsum([numbers[value] for value in values])
+    values = np.fromiter(numbers, np.float64)
+    order = values.argsort()
+    cumulative_rows = np.fromiter(numbers.values(), np.int64)[order].cumsum()
     ranks = [share * cumulative_rows[-1] for share in _QUANTILES]
-    low, middle, high = (values[index] for index in np.searchsorted(cumulative_rows, ranks))
+    low, middle, high = values[order[np.searchsorted(cumulative_rows, ranks)]].tolist()
     return CentralRange(low, middle, high, file)
 
 

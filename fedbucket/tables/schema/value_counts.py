@@ -8,16 +8,16 @@ value "1", and "NA" has the value "", which stands for a missing cell.
 """
 
 import math
-from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import date
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
+from fedbucket.tables.detect.counting import count_rows, pool_counts
 from fedbucket.tables.formats.cells import cell_to_day, cell_to_level, cell_to_number, is_absent
 from fedbucket.tables.formats.raw import RawColumn
 from fedbucket.tables.formats.sources import read_raw
@@ -67,15 +67,15 @@ class ValueCounts:
 
     def add(self, cells: Iterable[str] | Mapping[str, int]) -> None:
         """Add more cells, or their counts."""
-        for cell, rows in Counter(cells).items():
-            if not is_absent(cell):
-                self.present += rows
-                self.words[self.value_of(cell)] += rows
-                continue
+        counts = Counter(cells)
+        for cell in list(filter(is_absent, counts)):
+            rows = counts.pop(cell)
             self.absent += rows
             marker = cell_to_level(cell)
             if marker:
                 self.markers[marker] += rows
+        self.present += counts.total()
+        self.words.update(count_rows(list(map(self.value_of, counts)), counts.values()))
 
     def add_persons(self, text: str, persons: Iterable[object]) -> None:
         """Record persons under the value of `text`."""
@@ -132,11 +132,11 @@ def count_values(
             has_few_texts = all(len(texts) <= MAX_LEVELS for texts in sites.values(name))
             has_codes = has_few_texts and sites.needs_exact_codes(name) and spellings[name] == sites.spell_levels(name)
             counts[name] = ValueCounts(exact_codes=has_codes)
-        for file_counts, standard_by_text in zip(sites.values(name), spellings[name], strict=True):
-            standard_counts: Counter[str] = Counter()
-            for text, rows in file_counts.items():
-                standard_counts[standard_by_text[text]] += rows
-            counts[name].add(standard_counts)
+        standard_counts = [
+            count_rows(list(map(standard_by_text.__getitem__, file_counts)), file_counts.values())
+            for file_counts, standard_by_text in zip(sites.values(name), spellings[name], strict=True)
+        ]
+        counts[name].add(pool_counts(standard_counts))
 
     if person:
         possible_categories = {
@@ -237,18 +237,18 @@ def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple
 
 def find_number_range(counts: ValueCounts) -> list[float] | None:
     """Return the range of a numeric column; None for any other column."""
-    return _find_range({value: cell_to_number(value) for value in counts.words}, counts)
+    return _find_range(map(cell_to_number, counts.words), counts)
 
 
 def propose_date(counts: ValueCounts) -> dict[str, Any] | None:
     """Return the settings of a column of ISO dates; None for any other column."""
-    days = _find_range({value: cell_to_day(value, form=None) for value in counts.words}, counts)  # None: the ISO format
+    days = _find_range((cell_to_day(value, form=None) for value in counts.words), counts)  # None: the ISO format
     if days:
         return {"kind": "date", "range": [date.fromordinal(int(end)).isoformat() for end in days]}
     return None
 
 
-def _find_range(numbers: Mapping[str, float], counts: ValueCounts) -> list[float] | None:
+def _find_range(numbers: Iterable[float], counts: ValueCounts) -> list[float] | None:
     """Return a column's range without its tails; None if too few cells parse, or if all values are equal.
 
     If only one value would remain without the tails, the full range is returned.
@@ -256,15 +256,15 @@ def _find_range(numbers: Mapping[str, float], counts: ValueCounts) -> list[float
     Args:
         numbers: each distinct value as a number, or NaN if it does not parse.
     """
-    parsed = sorted((number, counts.words[value]) for value, number in numbers.items() if not math.isnan(number))
-    rows = sum(count for _, count in parsed)
-    if not rows or rows < _MIN_PARSED_SHARE * counts.words.total():
+    values = np.fromiter(numbers, np.float64)
+    order = values.argsort()[: np.count_nonzero(~np.isnan(values))]  # NaN sorts last
+    cumulative_rows = np.fromiter(counts.words.values(), np.int64)[order].cumsum()
+    if not cumulative_rows.any() or cumulative_rows[-1] < _MIN_PARSED_SHARE * counts.words.total():
         return None
-    cumulative_rows = accumulate(count for _, count in parsed)
-    cumulative_shares = [total / rows for total in cumulative_rows]
-    ascending = [number for number, _ in parsed]
-    low = ascending[bisect_right(cumulative_shares, _TAIL_SHARE)]
-    high = ascending[bisect_left(cumulative_shares, 1 - _TAIL_SHARE)]
+    cumulative_shares = cumulative_rows / cumulative_rows[-1]
+    ascending = values[order].tolist()
+    low = ascending[cumulative_shares.searchsorted(_TAIL_SHARE, "right")]
+    high = ascending[cumulative_shares.searchsorted(1 - _TAIL_SHARE)]
     if low >= high:  # nearly all rows have one value
         low = ascending[0]
         high = ascending[-1]
