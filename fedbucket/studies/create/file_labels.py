@@ -15,7 +15,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.checks.checking import Checked
-from fedbucket.tables.detect.counting import pool_counts
+from fedbucket.tables.detect.counting import list_frequent, pool_counts
 from fedbucket.tables.formats.normalising import fold_text, level_key, parse_number, tidy_label, tidy_text
 from fedbucket.tables.formats.value_labels import may_mean_no_answer
 from fedbucket.tables.rows.labelled_numbers import counts_as_code, mentions_amount, states_amount
@@ -165,8 +165,7 @@ def _name_top_codes(table: Table, sites: Sites) -> Iterator[Notice]:
     for name, column in table.columns.items():
         if not isinstance(column, Numeric) or name not in sites.names:
             continue
-        rows_by_text = pool_counts(sites.values(name))
-        frequent = {text for text, rows in rows_by_text.items() if rows >= MIN_PERSONS}
+        frequent = list_frequent(sites.values(name), MIN_PERSONS)
         top_codes = sorted(filter(is_top_code, frequent.difference(sites.list_label_texts(name))))
         if top_codes:
             parts.append(f"{name!r} has {join_first_few(list(map(repr, top_codes)), _MAX_LISTED)}")
@@ -178,7 +177,7 @@ def _count_nones(sites: Sites, name: str) -> Counter[str]:
     """Count the cells "None" of a column that starts at 1. They usually mark a missing value, but may be its 0."""
     labels = sites.list_label_texts(name)
     nones = Counter[str]()
-    for texts in sites.values(name):
+    for texts in sites.list_missing_texts(name):
         nones.update({text: rows for text, rows in texts.items() if fold_text(text) == "none" and text not in labels})
     if not nones:
         return nones

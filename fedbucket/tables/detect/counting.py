@@ -23,3 +23,10 @@ def pool_counts[Value: Hashable](parts: Iterable[Mapping[Value, int]]) -> Counte
         pooled.update(part)
         pooled.update(shared)
     return Counter(pooled)
+
+
+def list_frequent[Value: Hashable](parts: Collection[Counter[Value]], least_rows: int) -> set[Value]:
+    """Return the values that have at least `least_rows` in all counts together."""
+    least_in_one = least_rows / len(parts)
+    candidates = {value for part in parts for value, rows in part.items() if rows >= least_in_one}
+    return {value for value in candidates if sum(part[value] for part in parts) >= least_rows}
