@@ -3,12 +3,14 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import date, datetime, time
+from functools import cached_property
 from itertools import islice
 from numbers import Real
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.extras import require_extra
 from fedbucket.files import private_scratch
@@ -17,13 +19,36 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.protocol.settings.file_format import NEWEST_READING
 from fedbucket.tables.formats.cells import cell_to_number
-from fedbucket.tables.formats.raw import RawColumn, count_days, typed_text
+from fedbucket.tables.formats.raw import Indices, RawColumn, count_days, typed_text
 from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.formats.sources import RawBlock, tidy_names
 from fedbucket.tables.rows.parsing import parse_raw
 from fedbucket.tables.rows.respelling import respell_text_block, with_twin_levels
 
 _BLOCK_ROWS = 50_000
+# The types of NumPy whose numbers survive as text. A float32 does not: 1.3 must not become 1.29999995.
+_EXACT_TYPES = ("float64", "int64", "int32", "int16", "int8")
+
+
+class _NumberCells(RawColumn):
+    """Numbers that their text would give back exactly. They become text only if that is asked for."""
+
+    def __init__(self, numbers: NDArray[Any]) -> None:
+        self._numbers = numbers
+
+    @cached_property
+    def _cells(self) -> list[str]:
+        return list(map(_format_cell, self._numbers))
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def take(self, rows: Indices) -> RawColumn:
+        return _NumberCells(self._numbers[rows])
+
+    def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
+        is_finite = np.isfinite(self._numbers)
+        return np.where(is_finite, self._numbers, np.nan), np.flatnonzero(~is_finite)
 
 
 def frame_blocks(table: Table, frame: Any, reading_version: int = NEWEST_READING) -> Iterator[Block]:
@@ -40,14 +65,13 @@ def frame_blocks(table: Table, frame: Any, reading_version: int = NEWEST_READING
     declared = with_twin_levels(FileFormat(reading_version=reading_version), table)
     for start in range(0, row_count, _BLOCK_ROWS):
         block = {
-            name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS], table.version)
+            name: _read_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS], table.version)
             for name, values in columns.items()
         }
         if table.version == 1:  # the older schema version takes cells as text, without parsing them first
-            yield respell_text_block(table, block, declared)
+            yield respell_text_block(table, {name: cells.texts() for name, cells in block.items()}, declared)
         else:
-            raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, separator="")
-            yield parse_raw(table.columns, raw, declared)
+            yield parse_raw(table.columns, RawBlock(block, separator=""), declared)
 
 
 @contextmanager
@@ -150,10 +174,19 @@ def _list_values(values: Any) -> Any:
         column = pyarrow.chunked_array(values)
     else:
         column = pyarrow.array(values)
+    if not column.null_count and (pyarrow.types.is_float64(column.type) or pyarrow.types.is_integer(column.type)):
+        return column.to_numpy(zero_copy_only=False)
     if pyarrow.types.is_float32(column.type):
         # Convert through text, as for a study's files, so that 1.3 does not become 1.29999995.
         column = column.cast(pyarrow.string()).cast(pyarrow.float64())
     return column.to_pylist()
+
+
+def _read_cells(column: Numeric | Category | Date | None, values: Any, schema_version: int) -> RawColumn:
+    is_exact = str(getattr(values, "dtype", "")) in _EXACT_TYPES and not np.ma.isMaskedArray(values)
+    if is_exact and isinstance(column, Numeric) and not column.duration and np.ndim(values) == 1:
+        return _NumberCells(np.asarray(values))
+    return RawColumn(_format_cells(column, values, schema_version))
 
 
 def _format_cells(column: Numeric | Category | Date | None, values: Any, schema_version: int) -> list[str]:
@@ -174,11 +207,15 @@ def _format_cells(column: Numeric | Category | Date | None, values: Any, schema_
     level_by_number = {
         number: level for number, level in zip(numbers, column.levels, strict=True) if numbers.count(number) == 1
     }
-    cells = []
-    for value in values:
+
+    def spell(value: Any) -> str:
         level = level_by_number.get(float(value)) if _is_number(value) else None
-        cells.append(level or _format_cell(value))
-    return cells
+        return level or _format_cell(value)
+
+    if hasattr(values, "categories"):  # of pandas, in which a missing value has the code −1
+        spellings = np.array([*map(spell, values.categories), spell(np.nan)], object)
+        return list(spellings[values.codes])
+    return [value if type(value) is str else spell(value) for value in values]
 
 
 def _is_number(value: Any) -> bool:
