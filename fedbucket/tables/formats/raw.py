@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from datetime import date, timedelta
+from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -94,11 +95,20 @@ class RawColumn:
 
 
 class TypedCells(RawColumn):
-    """Cells that a library has read as Python values."""
+    """Cells that a library has read as Python values. They become text only if that is asked for."""
 
     def __init__(self, values: Sequence[Any]) -> None:
-        super().__init__([typed_text(value) for value in values])
         self._values = values
+
+    @cached_property
+    def _cells(self) -> list[str]:
+        return list(map(typed_text, self._values))
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def take(self, rows: Indices) -> RawColumn:
+        return RawColumn([typed_text(self._values[row]) for row in rows.tolist()])
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
         numbers = np.array([value if type(value) is float else np.nan for value in self._values], np.float64)
@@ -106,6 +116,8 @@ class TypedCells(RawColumn):
         return np.where(is_plain, numbers, np.nan), np.flatnonzero(~is_plain)
 
     def durations(self) -> NDArray[np.float64] | None:
+        if set(map(type, self._values)) <= {float, str}:
+            return None
         days = np.array([count_days(value) for value in self._values], np.float64)
         return None if np.isnan(days).all() else days
 
@@ -181,6 +193,8 @@ def thousands_mark(declared: FileFormat, name: str, separator: str = "") -> str:
 
 def typed_text(value: Any) -> str:
     """Return a typed value as text that parses the same, whatever decimal mark or date format the site declares."""
+    if type(value) is str:
+        return value
     if value is None or value != value:  # NaN and NaT differ from themselves
         return ""
     if isinstance(value, float):

@@ -26,6 +26,7 @@ from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source, with_reading
+from fedbucket.tables.formats.workbooks import keeping_workbooks
 from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.file_options import SHEET, SKIP_ROW
 from fedbucket.ui.cli.naming import STUDY, NamingCommand
@@ -55,6 +56,7 @@ _DECLARATION_ADVICE = ", declare its `factor`, `missing` codes or `date_format` 
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Images and text: a folder with the pretrained encoder, instead of a download.",
 )
+@keeping_workbooks()
 def command(
     model: str,
     table: Path | str,

@@ -43,6 +43,7 @@ from fedbucket.tables.detect.file_section import format_declaration, place_headi
 from fedbucket.tables.detect.file_summary import summarise_files
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source, declaration_of
+from fedbucket.tables.formats.workbooks import keeping_workbooks
 from fedbucket.ui.cli.naming import study_option
 from fedbucket.ui.cli.terminal import FEDERATION_FILE, format_readable_json, plain_errors
 from fedbucket.wording import join_first_few
@@ -56,6 +57,7 @@ _FIX_PASSES = 2  # correcting the encoding can reveal more columns to correct
 @click.option("--table", metavar="NAME", help="Which of your tables  [default: the one that the study uses]")
 @click.option("--fix", is_flag=True, help="Write the detected [file] section into CLIENT, then check again.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@keeping_workbooks()
 def command(client: Path, federation: str | None, as_json: bool, fix: bool = False, table: str | None = None) -> None:
     """Check your data and the task before training.
 
