@@ -13,6 +13,7 @@ import numpy as np
 from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, FitLayout
 from fedbucket.learners.additive.newton import Newton
+from fedbucket.learners.additive.ridge import RidgeSystem
 from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.protocol.settings import Category
@@ -75,14 +76,15 @@ class ExactNewton(Newton):
                 # The clients added up the classes' matrices. Split that sum by each class's share of the variance.
                 curvature = curvature * fit.output_shares[:, None, None]
 
+        systems = list(map(RidgeSystem, curvature))
         penalties = fit.penalties
         if fit.fitted_rounds:  # the first step keeps the initial penalties
             for _ in range(_PENALTY_UPDATES):
-                next_weights, freedom = _solve(curvature, gradient, fit.weights, penalties)
+                next_weights, freedom = _solve(systems, gradient, fit.weights, penalties)
                 residual_variance = self._estimate_residual_variance(fit, loss, freedom)
                 penalties = self._estimate_penalties(next_weights, freedom, residual_variance)
 
-        next_weights, _ = _solve(curvature, gradient, fit.weights, penalties)
+        next_weights, _ = _solve(systems, gradient, fit.weights, penalties)
         penalized_gradient = gradient + penalties[:, None] * fit.weights
         # On a quadratic loss, a Newton step gains half of what the gradient alone predicts.
         predicted_decrease = (penalized_gradient * (fit.weights - next_weights)).sum() / 2
@@ -154,26 +156,15 @@ def _has_loss_increased(fit: AdditiveState, loss: float) -> bool:
     return bool(increase > _LOSS_TOLERANCE * fit.accepted_loss)
 
 
-def _solve(curvature: Floats, gradient: Floats, weights: Floats, penalties: Floats) -> tuple[Floats, Floats]:
+def _solve(systems: list[RidgeSystem], gradient: Floats, weights: Floats, penalties: Floats) -> tuple[Floats, Floats]:
     """Return the weights after a Newton step, and each feature's effective degrees of freedom."""
     next_weights = np.empty_like(weights)  # shape (features, outputs), like the gradient
     freedom = np.zeros(len(weights))
-    for output, matrix in enumerate(curvature):  # one matrix of shape (features, features) per output
-        inverse = _invert(matrix, penalties + _JITTER)
+    for output, system in enumerate(systems):
         penalized_gradient = gradient[:, output] + penalties * weights[:, output]
-        next_weights[:, output] = weights[:, output] - inverse @ penalized_gradient
+        step, inverse_diagonal = system.solve(penalties + _JITTER, penalized_gradient)
+        next_weights[:, output] = weights[:, output] - step
         # The degrees of freedom are the diagonal of inverse·curvature = I − inverse·diag(penalties). An element is 1 if
         # the data alone determine its weight, and 0 if the penalty does.
-        freedom += np.clip(1 - penalties * np.diagonal(inverse), 0, 1)
+        freedom += np.clip(1 - penalties * inverse_diagonal, 0, 1)
     return next_weights, freedom
-
-
-def _invert(curvature: Floats, penalties: Floats) -> Floats:
-    """Invert the penalised curvature.
-
-    A dishonest client can make the matrix singular. Only its diagonal is then inverted, so that the round still ends.
-    """
-    try:
-        return np.asarray(np.linalg.inv(curvature + np.diag(penalties)), np.float64)
-    except np.linalg.LinAlgError:
-        return np.diag(1 / (np.abs(np.diagonal(curvature)) + penalties))

@@ -8,9 +8,10 @@ predicted risk.
 
 import math
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.basis import Block
@@ -67,8 +68,8 @@ class FitLayout:
         """Return the sum as one vector. A triangle is scaled to have the Frobenius norm of its matrix."""
         parts = [self.gradient_weight * gradient.ravel(), np.array([self.statistic_weight * statistic])]
         if self.matrices:
-            rows, columns, scale = self._triangle  # indices into each matrix of shape (features, features)
-            parts.append((self.curvature_weight * scale * curvature[:, rows, columns]).ravel())
+            is_upper, scale = _mark_triangle(self.features)
+            parts += [self.curvature_weight * scale * matrix[is_upper] for matrix in curvature]
         return np.concatenate(parts)
 
     def unpack(self, values: Floats) -> tuple[Floats, float, Floats]:
@@ -76,10 +77,11 @@ class FitLayout:
         gradient_size = self.features * self.outputs
         curvature = np.zeros((self.matrices, self.features, self.features))
         if self.matrices:
-            rows, columns, scale = self._triangle
+            is_upper, scale = _mark_triangle(self.features)
             triangles = values[gradient_size + 1 :].reshape(self.matrices, -1) / (self.curvature_weight * scale)
-            curvature[:, rows, columns] = triangles
-            curvature[:, columns, rows] = triangles
+            for matrix, triangle in zip(curvature, triangles, strict=True):
+                matrix[is_upper] = triangle
+                matrix.T[is_upper] = triangle
         if self.statistic_weight:
             statistic = float(values[gradient_size]) / self.statistic_weight
         else:
@@ -87,11 +89,13 @@ class FitLayout:
         gradient = values[:gradient_size].reshape(self.features, -1) / self.gradient_weight
         return gradient, statistic, curvature
 
-    @property
-    def _triangle(self) -> tuple[np.ndarray, np.ndarray, Floats]:
-        """The upper triangle's row and column indices, and each element's scale: √2 if it stands for two elements."""
-        rows, columns = np.triu_indices(self.features)
-        return rows, columns, np.where(rows == columns, 1.0, math.sqrt(2))
+
+@lru_cache(maxsize=2)
+def _mark_triangle(features: int) -> tuple[NDArray[np.bool_], Floats]:
+    """Return the upper triangle's mask, and each of its elements' scale: √2 if it stands for two elements."""
+    is_upper = np.tri(features, dtype=np.bool_).T.copy()
+    is_diagonal = np.eye(features, dtype=np.bool_)[is_upper]
+    return is_upper, np.where(is_diagonal, 1.0, math.sqrt(2))
 
 
 class NodeDesign:

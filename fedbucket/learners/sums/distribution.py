@@ -65,7 +65,7 @@ class Distribution:
         shares = np.linspace(0, 1, bins + 1)
         lows = np.interp(shares - _CUT_TOLERANCE / bins, blended_cdf, self.edges)
         highs = np.interp(shares + _CUT_TOLERANCE / bins, blended_cdf, self.edges)
-        inner_intervals = zip(lows[1:-1], highs[1:-1], strict=True)
+        inner_intervals = zip(lows[1:-1].tolist(), highs[1:-1].tolist(), strict=True)
         inner_cuts = [round_between(low, high) for low, high in inner_intervals]
         return np.unique([self.edges[0], *inner_cuts, self.edges[-1]])
 
@@ -230,22 +230,22 @@ def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
 
 def _forward_backward(ratios: Floats) -> Floats:
     """Return each bin's posterior probability of state 1 (occupied), as opposed to state 0 (empty)."""
-    transitions = np.array([[1 - _RUN_START_PRIOR, _RUN_START_PRIOR], [_RUN_END_PRIOR, 1 - _RUN_END_PRIOR]])
-    evidence = np.column_stack([np.ones(len(ratios)), ratios])  # shape (bins, 2 states)
+    # With two states, a belief is one number: the odds of state 1. Plain floats are far faster than tiny arrays.
+    stays_empty = 1 - _RUN_START_PRIOR
+    stays_occupied = 1 - _RUN_END_PRIOR
+    forward = []
+    odds = 0.0  # as if an empty bin came before the first one
+    for ratio in ratios.tolist():
+        odds = ratio * (_RUN_START_PRIOR + odds * stays_occupied) / (stays_empty + odds * _RUN_END_PRIOR)
+        forward.append(odds)
 
-    forward = np.empty_like(evidence)
-    belief = transitions[0]  # as if an empty bin came before the first one
-    for index in range(len(ratios)):
-        forward[index] = belief * evidence[index] / (belief @ evidence[index])
-        belief = forward[index] @ transitions
+    backward = [1.0]
+    for ratio in ratios[:0:-1].tolist():
+        odds = ratio * backward[-1]
+        backward.append((_RUN_END_PRIOR + odds * stays_occupied) / (stays_empty + odds * _RUN_START_PRIOR))
 
-    backward = np.ones_like(evidence)
-    for index in reversed(range(len(ratios) - 1)):
-        message = transitions @ (evidence[index + 1] * backward[index + 1])
-        backward[index] = message / message.sum()
-
-    joint = forward * backward
-    return np.asarray(joint[:, 1] / joint.sum(axis=1))
+    posterior_odds = np.multiply(forward, backward[::-1])
+    return np.asarray(posterior_odds / (1 + posterior_odds))
 
 
 def _positive_normal_mean(centre: float) -> float:

@@ -11,6 +11,7 @@ estimated number of rows.
 import math
 from collections.abc import Mapping, Sequence
 from datetime import date
+from functools import cache
 
 import numpy as np
 
@@ -138,11 +139,13 @@ class RangeFinder:
                 estimates.append(previous if has_lost_values else refined)
 
         next_cuts = map(self._choose_cuts, self._columns, estimates, strict=True)
-        masses = [np.pad(estimate.mass, (0, _MAX_CELLS - len(estimate.mass))) for estimate in estimates]
+        masses = np.zeros((len(estimates), _MAX_CELLS))
+        for padded_mass, estimate in zip(masses, estimates, strict=True):
+            padded_mass[: len(estimate.mass)] = estimate.mass
         return {
             "ranges.cuts": np.array([pad(cuts, _MAX_CUTS) for cuts in next_cuts]),
             "ranges.edges": np.array([pad(estimate.edges, _MAX_CELLS + 1) for estimate in estimates]),
-            "ranges.mass": np.array(masses),
+            "ranges.mass": masses,
             **self._store_searches(state, searches),
         }
 
@@ -220,13 +223,16 @@ def list_hidden_columns(state: State, names: Sequence[str]) -> list[str]:
     return [name for name, edges, noise_sd in columns if noise_sd and is_hidden(edges[0], edges[-1])]
 
 
+@cache
 def _make_log_grid(digits: tuple[int, ...] = (1,)) -> Floats:
     """Return 0, and these multiples of each power of ten with both signs."""
     round_numbers = []
     for power in _POWERS:
         round_numbers += [float(f"{digit}e{power}") for digit in digits]  # a product could add rounding error
     positive = np.array(round_numbers)
-    return np.concatenate([-positive[::-1], [0.0], positive])
+    grid = np.concatenate([-positive[::-1], [0.0], positive])
+    grid.flags.writeable = False
+    return grid
 
 
 def within_agreed_range(column: Numeric | Date, values: Floats) -> Floats:
@@ -240,4 +246,4 @@ def within_agreed_range(column: Numeric | Date, values: Floats) -> Floats:
 
 def pad(values: Floats, size: int) -> Floats:
     """Return `values` extended to `size` by repeating the last one."""
-    return np.pad(values, (0, size - len(values)), "edge")
+    return np.concatenate([values, np.full(size - len(values), values[-1])])
