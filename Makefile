@@ -37,7 +37,9 @@ PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(BIN)/python -m
 UNPINNED_PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(UNPINNED)/bin/python -m pytest -q
 # Excluded from the functions' requirements: functions train on CPUs, and only PyPI's Linux builds of PyTorch need these.
 CUDA := cuda-bindings cuda-toolkit nvidia-cudnn-cu13 nvidia-cusparselt-cu13 nvidia-nccl-cu13 nvidia-nvshmem-cu13 triton
-RESOLVE = printf '%s\n' $(CUDA) | $(BIN)/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) --excludes - \
+# Also excluded: only commands use these.
+COMMAND_LIBRARIES := jsonschema-rs wcwidth webencodings
+RESOLVE = printf '%s\n' $(CUDA) $(COMMAND_LIBRARIES) | $(BIN)/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) --excludes - \
 	--constraint constraints.txt --no-emit-index-url --no-header --no-annotate pyproject.toml
 # The ignored warning says that a requirements file has no dependency graph.
 SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --output-reproducible --pyproject pyproject.toml
@@ -166,6 +168,7 @@ requirements: $(VENV)/dev  ## resolve the functions' requirements.txt again, fro
 	$(RESOLVE) --extra gcp-function --extra encoders --output-file gcp_function/client/requirements-encoders.txt
 	$(RESOLVE) --extra azure-function --extra encoders --output-file azure_function/client/requirements-encoders.txt
 
+sbom: COMMAND_LIBRARIES :=
 sbom: $(VENV)/dev  ## build the wheel and the zips (a client's with TASK=task.py) into dist/, each with a CycloneDX bill of materials
 	rm -rf build
 	$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .

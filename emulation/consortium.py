@@ -21,7 +21,7 @@ from zipfile import ZipFile
 
 import click
 import numpy as np
-import tomli_w
+import tomlkit
 
 import emulation
 from fedbucket.deployment.cloud.packaging import package
@@ -236,8 +236,8 @@ def _form_consortium(parties: _Parties, setup: StudySetup) -> str:
     This also creates the buckets and the client settings, which Terraform does in a real deployment.
     """
     make_bucket(PARENT)
-    (parties.root / "parent/federation.toml").write_text(tomli_w.dumps(setup.draft), encoding="utf-8")
-    (parties.root / "parent/births.toml").write_text(tomli_w.dumps(_BIRTHS_DRAFT), encoding="utf-8")
+    (parties.root / "parent/federation.toml").write_text(tomlkit.dumps(setup.draft), encoding="utf-8")
+    (parties.root / "parent/births.toml").write_text(tomlkit.dumps(_BIRTHS_DRAFT), encoding="utf-8")
     parties.run("parent", f"invite federation.toml --name {_CONSORTIUM} --parent {PARENT} --yes")
     invitation = read_invitation(parties.root / f"parent/{_CONSORTIUM}.invitation.json")
     for seed, client in enumerate(MEMBERS):
@@ -247,7 +247,7 @@ def _form_consortium(parties: _Parties, setup: StudySetup) -> str:
         settings = {"id": client, "time_limit": f"{TIME_LIMIT}s"}
         settings |= setup.upload(data_bucket, seed)
         settings |= {purpose: bucket_of(client, purpose) for purpose in _BUCKET_SETTINGS}
-        draft = joining.Draft(parties.root / client / "client.toml", tomli_w.dumps(settings))
+        draft = joining.Draft(parties.root / client / "client.toml", tomlkit.dumps(settings))
         # Write the membership before `join`, which keeps it. `relayed` makes commands read the functions' copies of the
         # parent's objects, instead of the parent's bucket.
         joining.add_membership(draft, invitation, relayed=True).write()

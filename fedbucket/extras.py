@@ -33,7 +33,6 @@ _LIBRARIES: Mapping[str, Sequence[str]] = {
         "gcp_storage_emulator",
         "functions_framework",
         "azure_functions_runtime",
-        "tomli_w",
         "moto",
         "scipy",
         *_REPORT,

@@ -17,7 +17,7 @@ from typing import Any
 from urllib.request import urlopen
 from zipfile import ZipFile
 
-import tomli_w
+import tomlkit
 
 from emulation import Host, PubSub, Router, gcp_function, gcs
 from emulation.identities import AppService, GoogleSts, Issuer, Metadata, allowed_locations, token_gateway
@@ -244,7 +244,7 @@ def _make_buckets(upstream: str) -> None:
 
 
 def _function_environment(party: str, settings: Document, alerts: bool = True) -> dict[str, str]:
-    text = tomli_w.dumps(settings.model_dump(mode="json", exclude_none=True))
+    text = tomlkit.dumps(settings.model_dump(mode="json", exclude_none=True))
     return {f"FEDBUCKET_{party.upper()}": text, "FEDBUCKET_ALERTS": str(alerts).lower()}
 
 

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 import click
-import tomli_w
+import tomlkit
 from click.testing import CliRunner
 
 from benchmarks.clouds.deployment import DELETES, READS_ALL, TICKETS, UPDATES, Deployment
@@ -208,7 +208,7 @@ def _list_false_alarms(deployment: Deployment) -> list[str]:
 def _run_doctor(deployment: Deployment, party: str, wait: int) -> list[str]:
     """Run `fedbucket doctor` on a party's deployment, and return the checks that fail."""
     settings = deployment.folder / f"{party}.toml"
-    settings.write_text(tomli_w.dumps(deployment.settings[party].model_dump(mode="json", exclude_none=True)))
+    settings.write_text(tomlkit.dumps(deployment.settings[party].model_dump(mode="json", exclude_none=True)))
     invocation = CliRunner().invoke(fedbucket, ["doctor", str(settings), "--wait", str(wait), "--json"])
     if not invocation.stdout:  # the command itself has failed
         return [invocation.stderr or repr(invocation.exception)]

@@ -16,7 +16,7 @@ from threading import Timer
 from typing import Any
 
 import numpy as np
-import tomli_w
+import tomlkit
 
 import fedbucket
 from benchmarks.clouds.delaying_proxy import Request, delaying_proxy
@@ -172,7 +172,7 @@ def _remove_masks(federation: Path) -> None:
     del content["secure_aggregation"]
     for client in content["client"]:
         del client["key"]
-    federation.write_text(tomli_w.dumps(content), encoding="utf-8")
+    federation.write_text(tomlkit.dumps(content), encoding="utf-8")
 
 
 def _write_table(folder: Path, site: int) -> Path:

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import click
-import tomli_w
+import tomlkit
 
 import fedbucket
 from benchmarks.environments import flower_python
@@ -92,7 +92,7 @@ def _start_task_study(folder: Path, case: Case, parent: str) -> None:
         entry["examples"] = memory_task.EXAMPLES
     if "batch_size" in settings["train"]:
         settings["train"] |= {"local_epochs": 1, "batch_size": memory_task.BATCH_SIZE}
-    file.write_text(tomli_w.dumps(settings))
+    file.write_text(tomlkit.dumps(settings))
     run_command("start", file, "--parent", parent, "--task", task, "--yes")
 
 

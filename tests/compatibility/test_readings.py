@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-import tomli_w
+import tomlkit
 from click.testing import CliRunner
 
 import fedbucket as library
@@ -172,7 +172,7 @@ def test_a_stand_alone_study_is_evaluated_with_its_reading(readings):
     settings = tomllib.loads(client.read_text()) | {"state": Path("run/private/a").resolve().as_uri()}
     settings["agreement"][0]["parent"] = Path("run/buckets/parent").resolve().as_uri()
     settings["agreement"][0]["settings_sha256"] = read_federation(Path("study/federation.toml")).sha256
-    client.write_text(tomli_w.dumps(settings))
+    client.write_text(tomlkit.dumps(settings))
     fedbucket("client", "evaluate", client)
     fedbucket("client", "personalize", client, "--run", "run", "--out", "own.safetensors")
     assert set(readings) == {2}

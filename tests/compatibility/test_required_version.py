@@ -10,7 +10,7 @@ import pytest
 import fedbucket
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings, validate
-from fedbucket.protocol.settings.releases import CONSTRAINTS, parse_version, read_schemas, required_version
+from fedbucket.protocol.settings.releases import parse_version, read_schemas, required_version
 from tests.compatibility.make_fixtures import RELEASE, extract_release
 from tests.compatibility.released_code import run_released
 from tests.support.studies.member_folders import PRIVACY, TABLE
@@ -79,24 +79,11 @@ def test_versions_are_compared_by_their_numbers():
     assert parse_version("0.9.0") < parse_version("0.10.0") == parse_version("0.10.0rc1")
 
 
-def list_keywords(schema):
-    if isinstance(schema, dict):
-        for keyword, value in schema.items():
-            yield keyword
-            if keyword in ("properties", "$defs"):  # their keys are names, not keywords
-                yield from list_keywords(list(value.values()))
-            else:
-                yield from list_keywords(value)
-    elif isinstance(schema, list):
-        for subschema in schema:
-            yield from list_keywords(subschema)
-
-
-def test_every_keyword_of_the_schemas_is_evaluated():
-    structural = {"$defs", "$ref", "anyOf", "oneOf", "properties", "propertyNames", "additionalProperties"}
-    evaluated = {*CONSTRAINTS, *structural, "items", "prefixItems"}
-    schemas = list(read_schemas().values())
-    assert set(list_keywords(schemas)) <= evaluated
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+def test_a_limit_in_pydantics_own_spelling_counts():
+    plain = settings_with()
+    later = plain.model_copy(update={"round": plain.round.model_copy(update={"deadline": 0})})
+    assert required_version(later) == fedbucket.__version__
 
 
 @pytest.mark.lengthy

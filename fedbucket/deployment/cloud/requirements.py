@@ -4,7 +4,6 @@ Only the requirements that the files list are compared. Finding conflicts among 
 index, and is left to pip.
 """
 
-import codecs
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -14,6 +13,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Literal
 
+import webencodings
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
@@ -65,9 +65,8 @@ def list_requirements(tasks: Sequence[Path]) -> list[Path]:
 
 def read_requirements(path: Path) -> str:
     """Return the text of a requirements file in UTF-8, or in the UTF-16 that PowerShell's `pip freeze >` writes."""
-    content = path.read_bytes()
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    text, _ = webencodings.decode(path.read_bytes(), "utf-8")
+    return str(text)
 
 
 def find_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> list[str]:

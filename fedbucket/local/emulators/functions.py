@@ -12,7 +12,7 @@ from pathlib import Path
 from threading import Lock
 from zipfile import ZipFile
 
-import tomli_w
+import tomlkit
 
 from fedbucket.deployment.cloud.packaging import package
 from fedbucket.files import private_scratch
@@ -184,4 +184,4 @@ def _find_model_cache() -> str:
 
 def format_toml(settings: Document) -> str:
     """Return settings as the text of their file. Defaults stay unwritten: `mechanisms = ["none"]` would be consent."""
-    return tomli_w.dumps(settings.model_dump(mode="json", exclude_none=True, exclude_unset=True))
+    return tomlkit.dumps(settings.model_dump(mode="json", exclude_none=True, exclude_unset=True))

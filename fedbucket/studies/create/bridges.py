@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import tomlkit
+
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_toml
@@ -68,14 +70,9 @@ def flower_task(app: str, project: Path) -> str:
         template,
         module=module_name,
         app=app_name,
-        config=_format_toml(run_config),
-        train_config=_format_toml(train_config),
+        config=tomlkit.dumps(run_config).strip(),
+        train_config=tomlkit.dumps(train_config).strip(),
     )
-
-
-def _format_toml(config: Mapping[str, Any]) -> str:
-    assignments = [f"{json.dumps(name)} = {json.dumps(value)}" for name, value in config.items()]
-    return "\n".join(assignments)
 
 
 def _flatten(config: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

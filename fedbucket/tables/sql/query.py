@@ -3,10 +3,11 @@
 The query goes to the database as it is written. It has no parameters, so no study's settings can influence it.
 """
 
-import codecs
 import re
 from dataclasses import dataclass
 from pathlib import Path
+
+import webencodings
 
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import FedbucketError
@@ -83,9 +84,8 @@ def _requote(match: re.Match[str]) -> str:
 def read_query(path: Path) -> Query:
     """Return the query in a file of UTF-8, or of UTF-16 with a byte order mark; raises FedbucketError."""
     data = path.read_bytes()
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+        text, _ = webencodings.decode(data, "utf-8", errors="strict")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise FedbucketError(f"{path}, line {line}: expected SQL in UTF-8: save the file in that encoding") from None

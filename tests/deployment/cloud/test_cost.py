@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tomli_w
+import tomlkit
 
 from fedbucket.deployment.cloud.cost import ANSWER, OWN, REQUESTS, ROUND, Prices, estimate_idle_month
 from fedbucket.protocol.stores import Store
@@ -70,7 +70,7 @@ def run(tmp_path: Path) -> Path:
 @pytest.fixture
 def prices(tmp_path: Path) -> Path:
     path = tmp_path / "prices.toml"
-    path.write_text(tomli_w.dumps(PRICES))
+    path.write_text(tomlkit.dumps(PRICES))
     return path
 
 

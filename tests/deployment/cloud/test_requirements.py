@@ -36,6 +36,7 @@ PYTHONS = ("3.14",)  # the versions that the cloud functions run
 # The GPU packages that the Makefile leaves out of the requirements.
 (CUDA_LINE,) = re.findall(r"^CUDA := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
 CUDA = set(CUDA_LINE.split())
+(COMMAND_LINE,) = re.findall(r"^COMMAND_LIBRARIES := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
 # Throughout this file, `function` is the path of a function's requirements file.
 for_each_function = pytest.mark.parametrize("function", EXTRAS)
 
@@ -81,7 +82,7 @@ def read_requirements(path: Path) -> dict[str, Requirement]:
 
 def direct_requirements(function: str) -> list[Requirement]:
     """Return a function's direct requirements from pyproject.toml."""
-    requirements = list(declared_requirements(""))
+    requirements = [base for base in declared_requirements("") if base.name not in COMMAND_LINE.split()]
     for extra in EXTRAS[function]:
         requirements += declared_requirements(extra)
     return requirements

@@ -9,7 +9,7 @@ from functools import partial
 from importlib.util import find_spec
 
 import pytest
-import tomli_w
+import tomlkit
 
 from tests.support.checkout import ROOT
 from tests.support.federations.connected import Federation
@@ -24,7 +24,7 @@ def keep_one_site(text, rounds):
     del settings["secure_aggregation"]
     north = {"id": "north", "examples": settings["client"][0]["examples"]}
     settings["round"]["quorum"] = 1
-    return tomli_w.dumps(settings | {"rounds": rounds, "client": [north]})
+    return tomlkit.dumps(settings | {"rounds": rounds, "client": [north]})
 
 
 @pytest.mark.lengthy

@@ -5,7 +5,7 @@ import re
 from copy import deepcopy
 
 import pytest
-import tomli_w
+import tomlkit
 
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings, flatten_settings, parse_draft, read_federation, validate
@@ -37,7 +37,7 @@ def table(model, classes=2, dose=NUMBER, **settings):
 
 
 def parse(content):
-    return parse_draft(tomli_w.dumps(content), "federation.toml")
+    return parse_draft(tomlkit.dumps(content), "federation.toml")
 
 
 def publish(content):
@@ -216,7 +216,7 @@ def test_a_value_of_the_wrong_type_is_reported(kind, path, value):
 
 def test_changes_apply_before_the_defaults(tmp_path):
     file = tmp_path / "federation.toml"
-    file.write_text(tomli_w.dumps(METHODS["odds"][0]))
+    file.write_text(tomlkit.dumps(METHODS["odds"][0]))
     assert read_federation(file, {"privacy.mechanism": "none"}).sha256 == parse(METHODS["exact odds"][0]).sha256
 
 
@@ -227,7 +227,7 @@ def test_changes_apply_before_the_defaults(tmp_path):
 def test_a_draft_keeps_only_the_methods_of_its_own_started_study(tmp_path, changes, is_that_study):
     content, _ = METHODS["adam"]
     file = tmp_path / "federation.toml"
-    file.write_text(tomli_w.dumps(content))
+    file.write_text(tomlkit.dumps(content))
     started = validate(FederationSettings, content, "federation.json")
     settings = read_federation(file, changes, started)
     assert (settings.sha256 == started.sha256) == is_that_study
