@@ -37,6 +37,14 @@ class Rival(NamedTuple):
     failure: str | None = None
 
 
+class SiteModels(NamedTuple):
+    """The scores of the models that one site fits by itself."""
+
+    rival: Rival
+    own: OwnScores | None
+    personalized: dict[str, Scores]
+
+
 class Comparison(Document):
     """Each model's scores by evaluation set: "" for the test set, and a client's id for its held-out rows.
 
@@ -107,18 +115,18 @@ def compare(
     comparison = Comparison(constant=constant, federated=dict(federated_scores), pooled={}, alone={}, initial=initial)
     if baselines and federated_scores:  # without those scores, there is nothing to compare with
         pooled_boosting_job = pool.submit("pooled_boosting")
-        rivals = _train_baselines(pool, roster, show)
-        own_models, personalized = _fit_own_models(pool, roster, last, show)
+        pooled, alone = _train_baselines(pool, roster, last, show)
+        rivals = {_POOLED: pooled} | {client: models.rival for client, models in alone.items()}
         comparison = Comparison(
             constant=comparison.constant,
             federated=comparison.federated,
             initial=initial,
-            pooled=rivals[_POOLED].scores,
+            pooled=pooled.scores,
             alone={client: rivals[client].scores for client in roster},
             unfinished=tuple(name for name in sorted(rivals) if rivals[name].ran_out_of_time),
             failures={name: rival.failure for name, rival in rivals.items() if rival.failure},
-            personalized=personalized,
-            own=own_models,
+            personalized={client: models.personalized for client, models in alone.items() if models.personalized},
+            own={client: models.own for client, models in alone.items() if models.own},
             pooled_boosting=value_of(pooled_boosting_job),
         )
     write_file(run.comparison, comparison.to_bytes())
@@ -136,42 +144,22 @@ def _score_if_pretrained(pool: Executor, constant: ScoresBySet) -> dict[str, Sco
     return dict(by_set) if looks_pretrained else {}
 
 
-def _train_baselines(pool: Executor, roster: Sequence[str], progress: Progress) -> dict[str, Rival]:
-    """Train the baselines, and return them by client (`_POOLED` for the pooled model)."""
+def _train_baselines(
+    pool: Executor, roster: Sequence[str], final_round: int, progress: Progress
+) -> tuple[Rival, dict[str, SiteModels]]:
+    """Train the pooled baseline, and each client's local-only and personalised models."""
     seconds_per_client = _MIN_SECONDS / len(roster)
     progress.step(_BASELINE_STAGE, 0, len(roster) + 1)  # a simulator trains each model as soon as it is submitted
-    jobs = {pool.submit("rival", list(roster), _MIN_SECONDS): _POOLED}  # first, because it takes longest
-    jobs |= {pool.submit("rival", [client], seconds_per_client): client for client in roster}
-    scores = {}
-    pending = set(jobs)
-    for number in range(1, len(jobs) + 1):
+    pooled_job = pool.submit("rival", list(roster), _MIN_SECONDS)  # first, because it takes longest
+    jobs = {client: pool.submit("site_models", client, final_round, seconds_per_client) for client in roster}
+    pending = {pooled_job, *jobs.values()}
+    for number in range(1, len(roster) + 2):
         future = wait_for_any(pending).pop()
         pending.discard(future)
-        scores[jobs[future]] = value_of(future)
-        progress.step(_BASELINE_STAGE, number, len(jobs))
+        value_of(future)  # a failure ends the wait
+        progress.step(_BASELINE_STAGE, number, len(roster) + 1)
     progress.end()
-    return scores
-
-
-def _fit_own_models(
-    pool: Executor, roster: Sequence[str], final_round: int, progress: Progress
-) -> tuple[dict[str, OwnScores], dict[str, dict[str, Scores]]]:
-    """Return each client's scores for `Comparison.own` and for `Comparison.personalized`."""
-    seconds_per_client = _MIN_SECONDS / len(roster)
-    jobs = {client: pool.submit("own_models", client, final_round, seconds_per_client) for client in roster}
-    own_models = {}
-    personalized = {}
-    for number, (client, future) in enumerate(jobs.items(), start=1):
-        own_scores, personalized_scores = value_of(future)
-        if own_scores:
-            own_models[client] = own_scores
-        if personalized_scores:
-            personalized[client] = dict(personalized_scores)
-            progress.step("personalised models", number, len(jobs))
-        elif own_scores:
-            progress.step("each site's own models", number, len(jobs))
-    progress.end()
-    return own_models, personalized
+    return value_of(pooled_job), {client: value_of(job) for client, job in jobs.items()}
 
 
 def to_summary_entries(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:

@@ -29,6 +29,9 @@ class AdditiveSite(SumSite):
     ) -> Predictor | None:
         """Fit this site's and the others' rows without noise, with site effects if the federated model has them."""
         share = self.share_to_pool(others)  # large tables are sampled
+        own_models = self.find_own_models() if share == 1 and not others else None
+        if own_models and own_models.additive:  # the same fit
+            return own_models.additive
         sites = {}
         for site in (self, *others):
             rows = site.table_rows.sample_share(share).training

@@ -185,15 +185,18 @@ def round_between(low: float, high: float) -> float:
     """Return a number between `low` and `high` that has few digits. Discrete columns tend to have such values."""
     if low <= 0 <= high:
         return 0.0
-    middle = (low + high) / 2
+    middle = float(low + high) / 2
     highest_power = math.ceil(math.log10(max(abs(low), abs(high))))
-    for power in range(highest_power, highest_power - 15, -1):  # float64 has about 15 significant digits
+    lowest_power = highest_power - 14  # float64 has about 15 significant digits
+    if low < high:  # it holds at most one multiple of a power above its width, so a coarser power finds no other number
+        highest_power = min(highest_power, max(lowest_power, math.ceil(math.log10(2 * (high - low)))))
+    for power in range(highest_power, lowest_power - 1, -1):
         for digit in (5, 1):
             mantissa = round(middle / (digit * 10.0**power)) * digit
             candidate = float(f"{mantissa}e{power}")  # parsing avoids the rounding error of a product
             if low <= candidate <= high:
                 return candidate
-    return float(middle)
+    return middle
 
 
 def estimate_occupancy(
