@@ -6,6 +6,11 @@ MAX_CONTENT = 20_000  # characters of a text that a pretrained encoder embeds; t
 MAX_IMAGE = 64 * 2**20  # bytes of an image file; a larger one counts as missing
 MAX_ROW = 2**25  # characters of a row in a text file
 MAX_TEXT = 2**36  # characters of a text file, after decompression
+MAX_OTHER_LINES = 5_000_000  # lines of a text file that are no rows, such as blank ones
+# The text columns of a Parquet file share this many bytes equally, or this many times the file's size.
+MAX_PARQUET_TEXT = 2**30
+MAX_PARQUET_EXPANSION = 1_000
+SHORT_TEXT = 100  # bytes per row that such a column may have in any case
 MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is held in memory
 MAX_SHEET_CELLS = 100_000_000  # from A1 to a sheet's last filled row and column
 MAX_BLANK_CELLS = 5_000_000  # of those, in wholly empty rows and columns

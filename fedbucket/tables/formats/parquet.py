@@ -8,6 +8,7 @@ import pyarrow as arrow
 from pyarrow import parquet
 
 from fedbucket.protocol.errors import TaskError
+from fedbucket.tables.formats.parquet_text import TextMeter
 
 
 def open_parquet(path: Path, wanted: Sequence[str] | None = None) -> tuple[list[str], Iterator[Sequence[str]]]:
@@ -34,8 +35,12 @@ def open_parquet(path: Path, wanted: Sequence[str] | None = None) -> tuple[list[
 def _read_rows(
     path: Path, file: parquet.ParquetFile, names: Sequence[str], wanted: list[str] | None
 ) -> Iterator[Sequence[str]]:
+    meter = TextMeter(path, file.metadata, set(names if wanted is None else wanted))
+    rows = 0
     for group in range(file.num_row_groups):
         try:
+            rows += file.metadata.row_group(group).num_rows
+            meter.require_up_to(rows)
             table = file.read_row_group(group, columns=wanted)
         except MemoryError:  # Arrow's is an ArrowException too, but does not mean that the file is damaged
             raise

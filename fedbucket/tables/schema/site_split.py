@@ -28,6 +28,7 @@ from fedbucket.tables.detect.detection import MOSTLY, Detection
 from fedbucket.tables.formats.arrow import ArrowColumn, ArrowText
 from fedbucket.tables.formats.limits import MAX_CELL
 from fedbucket.tables.formats.normalising import is_missing, level_key, match_name, parse_number, tidy_text
+from fedbucket.tables.formats.parquet_text import TextMeter
 from fedbucket.tables.formats.raw import Indices, RawColumn
 from fedbucket.tables.formats.sources import Source, detect_kind, list_shards, read_names, read_raw
 from fedbucket.tables.rows.holdout import text_code
@@ -268,6 +269,7 @@ def _load(source: Source, names: Sequence[str]) -> Any:
     if is_single_file and detect_kind(shards[0]) == "parquet":
         positions = {name: position for position, name in enumerate(read_names(source))}
         with parquet.ParquetFile(source, coerce_int96_timestamp_unit="ms") as file:
+            TextMeter(shards[0], file.metadata, set(file.schema.names)).require_up_to(file.metadata.num_rows)
             return file.read().select([positions[name] for name in names])
     blocks = [block.columns for block in read_raw(source, names, skip_empty=True)]
     if not blocks:
