@@ -102,13 +102,20 @@ class TypedCells(RawColumn):
 
     @cached_property
     def _cells(self) -> list[str]:
-        return list(map(typed_text, self._values))
+        if not self._is_plain:
+            return list(map(typed_text, self._values))
+        texts = {value: typed_text(value) for value in set(self._values)}
+        return [texts[value] if value else typed_text(value) for value in self._values]  # 0 and −0 are one key
+
+    @cached_property
+    def _is_plain(self) -> bool:
+        return set(map(type, self._values)) <= {float, str}
 
     def __len__(self) -> int:
         return len(self._values)
 
     def take(self, rows: Indices) -> RawColumn:
-        return RawColumn([typed_text(self._values[row]) for row in rows.tolist()])
+        return RawColumn(TypedCells([self._values[row] for row in rows.tolist()]).texts())
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
         numbers = np.array([value if type(value) is float else np.nan for value in self._values], np.float64)
@@ -116,7 +123,7 @@ class TypedCells(RawColumn):
         return np.where(is_plain, numbers, np.nan), np.flatnonzero(~is_plain)
 
     def durations(self) -> NDArray[np.float64] | None:
-        if set(map(type, self._values)) <= {float, str}:
+        if self._is_plain:
             return None
         days = np.array([count_days(value) for value in self._values], np.float64)
         return None if np.isnan(days).all() else days
