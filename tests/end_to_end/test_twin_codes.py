@@ -172,8 +172,9 @@ def test_new_declares_padded_codes_for_its_own_sites(tmp_path, request):
     client = tmp_path / "parent/first/clients/b.toml"
     declared = client.read_text()
     client.write_text(declared.replace("exact_codes = true", ""))
-    refusal = " ".join(parties.run("parent", "run first/federation.toml", status=1).split())
-    assert "which b would read as one level: if they differ, declare `exact_codes = true`" in refusal
+    for command in ("run", "statistics"):
+        refusal = " ".join(parties.run("parent", f"{command} first/federation.toml", status=1).split())
+        assert "which b would read as one level: if they differ, declare `exact_codes = true`" in refusal
 
     client.write_text(declared)
     readings = request.getfixturevalue("readings")

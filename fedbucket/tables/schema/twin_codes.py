@@ -40,9 +40,9 @@ def describe_padded_twins(
         return None
     short, long = twins
     return (
-        f"has {short!r} and {long!r} here or in the study, which are read as one level unless you declare them: if "
-        "this file keeps such codes as text, list both in your dictionary, or declare `exact_codes = true` in "
-        f"{column_heading(name)}"
+        f"has {short!r} and {long!r} here or in the study, which are read as one level unless your dictionary lists "
+        "both: if this file keeps such codes as text, a consortium's member publishes such a dictionary, and a local "
+        f"run's site declares `exact_codes = true` in {column_heading(name)}"
     )
 
 
