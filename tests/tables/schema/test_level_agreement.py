@@ -88,6 +88,20 @@ def test_padded_numbers_are_the_same_levels(tmp_path):
     assert not proposal.doubtful
 
 
+def test_numbers_with_exponents_are_the_same_levels(tmp_path):
+    sites = write_sites(tmp_path, ["1", "2"], ["1.000000e+00", "2.000000e+00"], ["1e+00", "2e+00"])
+    table = propose(sites, "code").table
+    assert table.columns["code"].levels == ("1", "2")
+    assert set(read_levels(sites, table).values()) == {"1", "2"}
+
+
+@pytest.mark.parametrize("padding", [".0", ".00"])
+def test_a_padded_date_is_proposed_as_a_date(tmp_path, padding):
+    days = [f"202403{day:02d}" for day in range(1, 29)]
+    sites = write_sites(tmp_path, days, [day + padding for day in days])
+    assert propose(sites, "y", "additive").table.columns["code"].kind == "date"
+
+
 @pytest.mark.parametrize(("other", "reading"), [("V45", "two levels"), ("401.90", "one level")])
 def test_codes_that_may_be_one_number_get_a_warning(tmp_path, other, reading):
     sites = write_sites(tmp_path, ["250.1", "V45"], ["250.10", other])
