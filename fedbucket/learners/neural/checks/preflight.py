@@ -235,7 +235,8 @@ def _list_trials(task: Task, dataset: Dataset[Any], settings: FederationSettings
 
     if not settings.protects_examples or not has_float64(device):  # any odd example then stops training
         _, first_row = next(list_layouts(task, dataset, device))
-        return iter([make_trial(first_row)])
+        yield make_trial(first_row)
+        return
 
     def accepts(row: Row) -> bool:
         return _is_accepted(make_trial(row))
@@ -243,7 +244,11 @@ def _list_trials(task: Task, dataset: Dataset[Any], settings: FederationSettings
     def fits(row: Row) -> bool:
         return _try_layout(make_trial(row)) != "too large"
 
-    return map(make_trial, rank_layouts(task, dataset, device, accepts, fits))
+    try:
+        yield from map(make_trial, rank_layouts(task, dataset, device, accepts, fits))
+    except UnsupportedModel:
+        build_trial_model(task, settings, device)  # no layout fits a model that cannot be built: raise that cause
+        raise
 
 
 def _is_accepted(trial: _Trial) -> bool:
