@@ -66,7 +66,7 @@ class TextMeter:
             if size > self._limit:
                 raise LimitExceeded(
                     f"{self._path}: expected at most {self._limit:,} bytes of text in {name!r} once it is unpacked: "
-                    "shorten its cells, or leave it out"
+                    "shorten its cells, or export the file without it"
                 )
 
 
