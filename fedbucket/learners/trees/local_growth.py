@@ -24,6 +24,7 @@ _MIN_COLUMNS = 3
 _MAX_COLUMNS = 32
 # Shrinks the effects by which a category's levels are sorted, so that rare levels do not end up at either extreme.
 _LEVEL_PENALTY = 10.0
+_CACHED_BINS = 16_000
 _CURVATURE = 0  # indices into `Sample.channels`
 _FIRST_RESIDUAL = 1
 
@@ -70,13 +71,11 @@ class _Candidates(NamedTuple):
     """The best split of each node.
 
     Attributes:
-        starts: for each node, the index in its row of `goes_right` at which the chosen column's bins begin.
-        goes_right: shape (nodes, bins of all drawn columns).
+        goes_right: the side of each bin of the node's chosen column, shape (nodes, bins of the widest drawn column).
     """
 
     gains: Floats
     columns: Indices
-    starts: Indices
     goes_right: NDArray[np.bool_]
 
 
@@ -117,8 +116,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
         # Record the splits of the first fit, whose node numbers equal its leaf numbers.
         for leaf in np.flatnonzero(is_split[0]).tolist():
             column = int(best.columns[leaf])
-            start = best.starts[leaf]
-            goes_right = best.goes_right[leaf, start : start + binned.widths[column]]
+            goes_right = best.goes_right[leaf, : binned.widths[column]]
             splits.append(LeafSplit(leaf, column, goes_right.copy()))
         row_goes_right = _route(binned, best, nodes)
         leaves = np.where(row_goes_right, leaf_if_right.take(nodes), leaves)
@@ -130,13 +128,11 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
 def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.bool_]:
     """Return whether each row would go right at the best split of its node, shape (fits, n)."""
     row_count = binned.bins.shape[1]
-    # Look up binned.bins[column, row], and then best.goes_right[node, start + bin]. Flat indices make that faster.
+    # Look up binned.bins[column, row], and then best.goes_right[node, bin]. Flat indices make that faster.
     column_offsets = best.columns * row_count  # where each node's chosen column starts in the flattened `binned.bins`
     bins = binned.bins.take(column_offsets.take(nodes) + np.arange(row_count))
-    node_count, bins_per_node = best.goes_right.shape
-    node_offsets = bins_per_node * np.arange(node_count)  # where each node starts in the flattened `best.goes_right`
-    first_bins = best.starts + node_offsets
-    return np.asarray(best.goes_right.take(first_bins.take(nodes) + bins))
+    _, bins_per_node = best.goes_right.shape
+    return np.asarray(best.goes_right.take(bins_per_node * nodes + bins))
 
 
 def _sum_bins(sample: Sample, nodes: Indices, node_count: int, bins: Indices, bin_count: int) -> Floats:
@@ -156,45 +152,62 @@ def _find_splits(
     starts = np.cumsum(widths) - widths
 
     # Order each column's bins. The columns are concatenated along the last axis, where each begins at its `start`.
-    # `ranks` has each bin's position on that axis after ordering. A cut at position p sends the column's bins up to p
-    # to the left, and `left[:, :, p]` has their summed channels.
+    # A cut at position p sends the column's bins up to p to the left, and `left[:, :, p]` has their summed channels.
     left = np.empty((*totals.shape[:2], widths.sum()))
-    ranks = np.empty((len(nodes), widths.sum()), np.intp)
+    level_orders = {}
+    for index, (start, histogram) in enumerate(zip(starts.tolist(), histograms, strict=True)):
+        ordered = histogram
+        if binned.is_category[columns[index]]:
+            level_orders[index] = _order_levels(histogram, totals)
+            ordered = histogram[:, nodes[:, None], level_orders[index]]
+        elif is_missing_lowest:
+            ordered = np.concatenate([histogram[:, :, -1:], histogram[:, :, :-1]], axis=2)
+        ordered.cumsum(axis=2, out=left[:, :, start : start + histogram.shape[2]])
+
+    best_cuts, merits = _find_best_cuts(left, totals, least_curvature)
+    chosen = np.searchsorted(starts, best_cuts, "right") - 1  # the column in whose bins each cut lies
+
+    # Find each bin's position in the chosen column's order, and whether the node has no row with that level or with a
+    # missing value. Such an unseen bin goes to the side with the larger summed curvature.
+    ranks = (np.arange(widths.max()) + is_missing_lowest) % widths[chosen, None]
     is_unseen = np.zeros(ranks.shape, bool)
-    for column, start, histogram in zip(columns.tolist(), starts.tolist(), histograms, strict=True):
-        bin_count = histogram.shape[2]
-        column_bins = slice(start, start + bin_count)
-        curvatures = histogram[_CURVATURE]
-        if binned.is_category[column]:
-            # Sort the levels by how they differ from the node as a whole. The node's Newton step would remove
-            # curvature × step from a level's residuals. The level's effect is a shrunken Newton step on the remainder.
-            expected_residuals = curvatures * totals[_FIRST_RESIDUAL] / (totals[_CURVATURE] + L2_PENALTY)
-            level_effects = (histogram[_FIRST_RESIDUAL] - expected_residuals) / (curvatures + _LEVEL_PENALTY)
-            order = level_effects.argsort(axis=1)  # shape (nodes, bins): each node has its own order
-            ordered = histogram[:, nodes[:, None], order]
-            is_unseen[:, column_bins] = curvatures == 0
-        else:
-            order = np.arange(bin_count)
-            if is_missing_lowest:
-                order = np.roll(order, 1)  # moves the last bin, of missing values, to the front
-            ordered = histogram.take(order, axis=2)
-            missing_bin = column_bins.stop - 1
-            is_unseen[:, missing_bin] = curvatures[:, -1] == 0
-        ordered.cumsum(axis=2, out=left[:, :, column_bins])
-        ranks[:, column_bins] = start + order.argsort(axis=-1)
+    last_curvatures = np.array([histogram[_CURVATURE, :, -1] for histogram in histograms])
+    is_unseen[nodes, widths[chosen] - 1] = last_curvatures[chosen, nodes] == 0
+    for index, order in level_orders.items():
+        uses_column = chosen == index
+        ranks[uses_column, : widths[index]] = order[uses_column].argsort(axis=1)
+        is_unseen[uses_column, : widths[index]] = histograms[index][_CURVATURE, uses_column] == 0
+    left_curvatures = left[_CURVATURE, nodes, best_cuts]
+    is_right_heavier = totals[_CURVATURE, :, 0] - left_curvatures > left_curvatures
+    goes_right = np.where(is_unseen, is_right_heavier[:, None], ranks > (best_cuts - starts[chosen])[:, None])
+    return _Candidates(merits - _measure_merit(totals)[:, 0], columns[chosen], goes_right)
 
-    right = totals - left
-    is_allowed = np.minimum(left[_CURVATURE], right[_CURVATURE]) >= least_curvature
-    merits = np.where(is_allowed, _measure_merit(left) + _measure_merit(right), 0.0)  # shape (nodes, all bins)
-    best_cuts = merits.argmax(axis=1)
-    gains = merits[nodes, best_cuts] - _measure_merit(totals)[:, 0]
 
-    # If the node has no rows with a category's level, or with a missing value, that bin goes to the side with the
-    # larger summed curvature.
-    is_right_heavier = right[_CURVATURE, nodes, best_cuts] > left[_CURVATURE, nodes, best_cuts]
-    goes_right = np.where(is_unseen, is_right_heavier[:, None], ranks > best_cuts[:, None])
-    column_index = np.searchsorted(starts, best_cuts, "right") - 1  # the column in whose bins each cut lies
-    return _Candidates(gains, columns[column_index], starts[column_index], goes_right)
+def _order_levels(histogram: Floats, totals: Floats) -> Indices:
+    """Sort a category's levels by how they differ from each node as a whole; shape (nodes, bins)."""
+    # The node's Newton step would remove curvature × step from a level's residuals. The level's effect is a shrunken
+    # Newton step on the remainder.
+    curvatures = histogram[_CURVATURE]
+    expected_residuals = curvatures * totals[_FIRST_RESIDUAL] / (totals[_CURVATURE] + L2_PENALTY)
+    level_effects = (histogram[_FIRST_RESIDUAL] - expected_residuals) / (curvatures + _LEVEL_PENALTY)
+    return np.asarray(level_effects.argsort(axis=1))
+
+
+def _find_best_cuts(left: Floats, totals: Floats, least_curvature: float) -> tuple[Indices, Floats]:
+    """Return each node's best cut, and the merit of its two sides. Few nodes at a time stay in the CPU's cache."""
+    _, node_count, bin_count = left.shape
+    cuts = np.empty(node_count, np.intp)
+    best_merits = np.empty(node_count)
+    step = max(1, _CACHED_BINS // bin_count)
+    for start in range(0, node_count, step):
+        part = slice(start, start + step)
+        right = totals[:, part] - left[:, part]
+        merits = _measure_merit(left[:, part])
+        merits += _measure_merit(right)
+        merits *= np.minimum(left[_CURVATURE, part], right[_CURVATURE]) >= least_curvature
+        cuts[part] = merits.argmax(axis=1)
+        best_merits[part] = merits[np.arange(len(merits)), cuts[part]]
+    return cuts, best_merits
 
 
 def _measure_merit(sums: Floats) -> Floats:
