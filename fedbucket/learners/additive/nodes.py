@@ -40,6 +40,11 @@ class Position:
         """
         return self.lower is self.upper
 
+    def select(self, rows: slice) -> "Position":
+        """Return the positions of some rows."""
+        lower = self.lower[rows]
+        return Position(lower, lower if self.is_at_nodes else self.upper[rows], self.fraction[rows])
+
     def interpolate(self, at_nodes: Floats) -> Floats:
         """Return the rows' values, shape (n, k), from values at the nodes, shape (nodes, k).
 

@@ -45,6 +45,7 @@ THRESHOLD_FACTOR = 0.7
 _LENGTH_FLOOR = 0.2
 _LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
 _LARGEST_WEIGHT = 1e6
+_CACHED_ROWS = 1024  # the features of so few rows stay in the CPU's cache
 
 
 class PairWeights(NamedTuple):
@@ -157,25 +158,23 @@ class PairSums:
             effects = matrices[first] @ pair_weights @ matrices[second].T
             scores += interpolate_table(positions[first], positions[second], effects)
 
-        # Each input's features have the shape (n, WIDTH).
-        features = [position.interpolate(matrix) for position, matrix in zip(positions, matrices, strict=False)]
-        lengths = self.measure_lengths(state, _square_lengths(features))
         residuals, _ = _compute_residuals(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
         # A row's squared norm must not exceed 1. The site's feature takes LEVEL², and pairs and curves take the rest.
-        row_scales = math.sqrt(1 - LEVEL**2) * rows.weights / lengths
-        row_factors = residuals * row_scales
+        scaled_residuals = math.sqrt(1 - LEVEL**2) * rows.weights * residuals
+        gradient = self.split(np.zeros(self.fitting_size))
+        for start in range(0, len(rows), _CACHED_ROWS):
+            batch = slice(start, start + _CACHED_ROWS)
+            # Each input's features have the shape (rows, WIDTH).
+            parts = zip(positions, matrices, strict=False)
+            features = [position.select(batch).interpolate(matrix) for position, matrix in parts]
+            row_factors = scaled_residuals[batch] / self.measure_lengths(state, _square_lengths(features))
+            for pair_gradient, (first, second) in zip(gradient.pairs, pairs, strict=True):
+                pair_gradient += features[first].T @ (row_factors[:, None] * features[second])
+            for curve_gradient, input_features in zip(gradient.curves, features, strict=True):
+                curve_gradient += row_factors @ input_features
         # The levels correct the additive model's intercepts, and use that model's clipping threshold unchanged.
         level_residuals, _ = _compute_residuals(self._table, self._target, scores, rows, state, threshold_factor=1.0)
-        level_gradient = np.bincount(sites, rows.weights * level_residuals, minlength=self._num_levels)
-        pair_gradients = []
-        for first, second in pairs:
-            weighted_second = row_factors[:, None] * features[second]
-            pair_gradients.append(features[first].T @ weighted_second)
-        gradient = PairWeights(
-            pairs=np.array(pair_gradients),
-            curves=np.array([row_factors @ input_features for input_features in features]),
-            levels=np.asarray(level_gradient, np.float64),
-        )
+        gradient.levels[:] = np.bincount(sites, rows.weights * level_residuals, minlength=self._num_levels)
         return self.scale(state, gradient).join()
 
     def measure_lengths(self, state: State, squares: Floats) -> Floats:
