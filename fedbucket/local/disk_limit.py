@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import Protocol
 
+from fedbucket.client.ledger.entries import Entries
 from fedbucket.deployment.self_hosted import retention
 from fedbucket.protocol import keys
 from fedbucket.protocol.masking.cost import count_share_bytes, estimate_request_bytes
@@ -51,6 +52,7 @@ class DiskLimit:
         self._keep_bytes = keep_bytes if run.is_lasting else min(keep_bytes, _SIMULATION_LIMIT)
         self._pruned_below = 0  # earlier rounds have nothing left to prune
         self._requests_dropped_below = 0
+        self._ledger_entries: dict[str, Entries] = {}  # by client
 
     def estimate_peak_bytes(self, settings: FederationSettings, model_bytes: int) -> int:
         """Return the largest number of bytes that models, updates and requests occupy in a simulation's memory.
@@ -110,7 +112,8 @@ class DiskLimit:
             state = self._run.state(client)
             releases = retention.list_removable_releases(state, parent, self._federation)
             old_releases = [info for round_, info in releases.items() if round_ < first_kept_round]
-            retention.prune_releases(state, settings.dataset, old_releases)
+            entries = self._ledger_entries.setdefault(client, Entries(state))
+            retention.prune_releases(state, settings.dataset, old_releases, entries)
 
 
 def _estimate_update_bytes(settings: FederationSettings, model_bytes: int) -> int:
