@@ -41,8 +41,8 @@ def describe_padded_twins(
     short, long = twins
     return (
         f"has {short!r} and {long!r} here or in the study, which are read as one level unless your dictionary lists "
-        "both: if this file keeps such codes as text, a consortium's member publishes such a dictionary, and a local "
-        f"run's site declares `exact_codes = true` in {column_heading(name)}"
+        "both: if this file keeps such codes as text, publish such a dictionary in a consortium. In a local run, "
+        f"declare `exact_codes = true` in {column_heading(name)}"
     )
 
 
