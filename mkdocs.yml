@@ -109,7 +109,6 @@ nav:
       - docs/reference/deployment.md
       - docs/reference/operations.md
       - docs/reference/upgrading.md
-      - docs/reference/early-versions.md
       - docs/reference/glossary.md
   - Specification:
       - docs/specification/architecture.md
