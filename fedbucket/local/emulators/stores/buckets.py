@@ -13,7 +13,7 @@ def make_bucket(url: str) -> None:
     elif scheme == "s3":
         import boto3
 
-        boto3.client("s3").create_bucket(Bucket=name)
+        boto3.Session().client("s3").create_bucket(Bucket=name)  # the default session keeps an earlier run's secret
     else:  # Azure, where `name` is ACCOUNT/CONTAINER
         from azure.storage.blob import BlobServiceClient
 
