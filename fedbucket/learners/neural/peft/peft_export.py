@@ -175,7 +175,7 @@ def _quiet() -> Iterator[None]:
 
 
 def _require_own_files(scratch: Path, folder: Path) -> None:
-    """Raise OutputRefused if a file such as README.md is in the way, unless the folder holds an earlier adapter."""
+    """Raise OutputRefused if a file is in the way, unless the folder holds an earlier adapter."""
     if (folder / CONFIG).is_file() and "peft_type" in read_json_object(folder / CONFIG):
         return
     for file in [*scratch.rglob("*"), scratch / OTHER_WEIGHTS]:

@@ -188,9 +188,12 @@ def test_a_model_without_known_inputs_is_compared_layer_by_layer():
     assert "layer 0 differ" in warning
 
 
-def test_a_folders_own_readme_is_kept(tmp_path, base):
-    (tmp_path / "adapter").mkdir()
-    (tmp_path / "adapter/README.md").write_text("my project")
+@pytest.mark.parametrize(("name", "is_in_the_way"), [("README.md", False), ("adapter_model.safetensors", True)])
+def test_a_folders_own_file_is_kept(tmp_path, base, name, is_in_the_way):
+    folder = tmp_path / "adapter"
+    folder.mkdir()
+    (folder / name).write_text("my project")
     *_, result = train_and_export(tmp_path, base, next(iter(ON_THE_PUBLISHED_BASE.values())))
-    assert "README.md exists" in result.output
-    assert [file.read_text() for file in (tmp_path / "adapter").iterdir()] == ["my project"]
+    assert (folder / name).read_text() == "my project"
+    assert (f"{name} exists" in result.output) == is_in_the_way
+    assert (folder / "adapter_config.json").exists() != is_in_the_way
