@@ -51,6 +51,11 @@ def running_storage(
         needed = sorted({placement.parent, *placement.places.values()})
         emulators = [stack.enter_context(factories[place]()) for place in needed]
         stack.enter_context(in_environment(list_variables(emulators)))
+        if "own hardware" in needed:
+            from fedbucket.protocol.stores.s3 import forget_login
+
+            forget_login()  # each run has its own secret
+            stack.callback(forget_login)
         _fill_buckets(placement, run)
         yield emulators
 

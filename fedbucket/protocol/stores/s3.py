@@ -313,6 +313,13 @@ class _Multipart:
         self._must_restart = False
 
 
+def forget_login() -> None:
+    """Let new stores look for credentials again. A session keeps the first that it finds."""
+    global _session
+    with _session_lock:
+        _session = boto3.Session()
+
+
 def _connect(settings: Config | None = None) -> Any:
     with _session_lock:
         watch_token_services(_session)

@@ -25,6 +25,16 @@ def refusal_of(url, headers=None):
 
 
 @pytest.mark.lengthy
+def test_a_second_run_in_one_process_uses_its_own_secret(monkeypatch):
+    placement = SimpleNamespace(parent="own hardware", places={})
+    monkeypatch.setattr("fedbucket.local.emulators.storage._fill_buckets", lambda *_: make_bucket("s3://data-south"))
+    for _ in range(2):
+        with running_storage(placement, None, None, lambda _: None):
+            open_store("s3://data-south").create("rows.csv", b"age")
+            assert open_store("s3://data-south").read("rows.csv") == b"age"
+
+
+@pytest.mark.lengthy
 def test_another_user_cannot_read_the_buckets(monkeypatch):
     buckets = ["gs://data-north", "s3://data-south"]
     placement = SimpleNamespace(parent="gcp", places={"south": "own hardware"})
