@@ -13,7 +13,7 @@ from tests.support.checkout import ROOT
 @pytest.mark.parametrize(
     ("file", "marks"),
     [
-        ("public_calls.py", "not slow"),
+        pytest.param("public_calls.py", "not slow", marks=pytest.mark.slow),
         ("placement.py", "not slow"),
         pytest.param("public_calls.py", "slow", marks=pytest.mark.slow),
     ],

@@ -16,7 +16,7 @@ from fedbucket.protocol.stores import exists
 from tests.support.studies.parties import Parties
 from tests.support.studies.virtual_time import VirtualClock
 
-pytestmark = pytest.mark.lengthy
+pytestmark = [pytest.mark.lengthy, pytest.mark.slow]
 SITES = [f"site-{number:02}" for number in range(20)]
 DECLINES, SILENT, DIES, RETURNS = SITES[0], SITES[7], SITES[15], SITES[10]
 STARTERS = [site for site in SITES if site not in (DECLINES, SILENT)]
