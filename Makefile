@@ -18,10 +18,10 @@ NEWEST := .cache/newest
 UNPINNED := .cache/unpinned
 WINDOWS := .cache/windows
 # The tests that use the libraries most directly.
-LOWEST_TESTS := tests/tables/sql/test_command.py tests/ui/notebook/test_new.py tests/tables/detect/test_dialects.py \
-	tests/tables/schema/test_meanings.py tests/reports/runs/test_export.py tests/learners/prediction/test_onnx_declared.py \
+LOWEST_TESTS := tests/tables/sql/test_command.py tests/api/test_new.py tests/tables/detect/test_dialects.py \
+	tests/tables/schema/test_meanings.py tests/reports/runs/test_export.py tests/table_models/use/test_onnx_declared.py \
 	tests/protocol/stores/test_credentials.py tests/protocol/stores/test_s3.py tests/ui/console/test_guards.py \
-	tests/learners/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py \
+	tests/table_models/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py \
 	tests/tables/formats/test_empty_lines.py
 # Not the extra `dev`, whose many tools would hold some libraries back.
 UNPINNED_PACKAGES := --editable '.[dask,emulators,local,pandas,sql,stats-files]' \

@@ -24,13 +24,13 @@ from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.rounds import Client
-from fedbucket.learners.neural.baselines.convergence import train_to_convergence
-from fedbucket.learners.neural.checks.examples import training_data
-from fedbucket.learners.neural.first_model import initial_model
-from fedbucket.learners.neural.local_training import LocalTraining
-from fedbucket.learners.neural.metrics.evaluation import evaluate
-from fedbucket.learners.neural.task import Task, load_task
-from fedbucket.learners.neural.weights import load_into
+from fedbucket.comparisons.baselines.networks.convergence import train_to_convergence
+from fedbucket.networks.pytorch.checks.examples import training_data
+from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.metrics.evaluation import evaluate
+from fedbucket.networks.pytorch.task import Task, load_task
+from fedbucket.networks.pytorch.weights import load_into
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import (
     Agreement,

@@ -1,7 +1,7 @@
 """Convert an estimator that fedbucket 0.4.0 to 0.12.0 has pickled: `python -m fedbucket.convert_estimator OLD NEW`.
 
 Such a pickle names dozens of classes that have since moved. It is loaded with a `_Stored` in place of each, which only
-keeps the object's fields. The plain data of `ui.notebook.estimator_state` are then built from these fields.
+keeps the object's fields. The plain data of `api.scikit_learn.estimator_state` are then built from these fields.
 """
 
 import pickle

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from fedbucket.protocol import system
 from fedbucket.protocol.errors import OutputRefused
 from fedbucket.protocol.file_names import require_file_name
-from fedbucket.tables.blocks.scratch import scratch_root, staging_folder, temporary_folder
+from fedbucket.scratch import scratch_root, staging_folder, temporary_folder
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)  # a failed write names no file
 

@@ -49,9 +49,9 @@ SHARED_PRELOADS = [
     "pandas",
     "scipy.special",
     "fedbucket.tables.formats.arrow",
-    "fedbucket.learners.additive.kind",
-    "fedbucket.learners.regression.kind",
-    "fedbucket.learners.neural.site",
+    "fedbucket.table_models.additive.kind",
+    "fedbucket.table_models.regression.kind",
+    "fedbucket.networks.pytorch.site",
 ]
 set_preloads = forkserver.set_forkserver_preload
 

@@ -83,12 +83,12 @@ def _measure_package(cloud: str, variant: str, folder: str, repeats: int) -> lis
     }
     if is_for_tables:
         steps |= {
-            "the learner": "fedbucket.learners.additive.learner",
+            "the learner": "fedbucket.table_models.additive.learner",
             "the reader": "fedbucket.tables.formats.arrow",
             "train": "scipy.special",
         }
     elif variant == "client":
-        steps["train"] = "fedbucket.learners.neural.local_training"
+        steps["train"] = "fedbucket.networks.pytorch.local_training"
     modules = list(steps.values())
     _measure_imports(unpacked, modules)  # a first run compiles the bytecode
     runs = [_measure_imports(unpacked, modules) for _ in range(repeats)]

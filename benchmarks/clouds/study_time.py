@@ -24,10 +24,10 @@ import fedbucket
 from benchmarks.clouds.virtual_cloud import AzureHost, GoogleHost, VirtualCloud
 from benchmarks.printing import publish
 from fedbucket.aggregator.next_model import read_summary
+from fedbucket.api.connect.gradient_probe import GradientProbe
+from fedbucket.api.connect.gradients import take_step
 from fedbucket.client.context import Client
 from fedbucket.client.privacy.noise import system_uniforms
-from fedbucket.deployment.connect.gradient_probe import GradientProbe
-from fedbucket.deployment.connect.gradients import take_step
 from fedbucket.deployment.runtime import client_side, parent_side
 from fedbucket.deployment.runtime.client_side import deployed
 from fedbucket.protocol import keys

@@ -30,20 +30,20 @@ import numpy as np
 from benchmarks.printing import publish
 from benchmarks.tables.drafting import write_default_study
 from benchmarks.tables.quality import read_last_column
-from fedbucket.learners.additive.evaluation import read_evaluation
-from fedbucket.learners.additive.learner import AdditiveLearner
-from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.results.intervals import Estimate
-from fedbucket.learners.statistics.baseline import baseline_table
-from fedbucket.learners.statistics.estimates import plan_statistics_study
-from fedbucket.learners.sums.learner import State, Total, run_in_memory, study_of
 from fedbucket.protocol.settings import Category, FederationSettings, Numeric, Table, validate
 from fedbucket.protocol.settings.reading import read_federation
 from fedbucket.protocol.settings.tables.cohort import Baseline, Criterion
 from fedbucket.studies.create.protection import DEFAULT_EPSILON
+from fedbucket.table_models.additive.evaluation import read_evaluation
+from fedbucket.table_models.additive.learner import AdditiveLearner
+from fedbucket.table_models.additive.model import AdditiveModel
+from fedbucket.table_models.proposals.request import Scope
+from fedbucket.table_models.statistics.baseline import baseline_table
+from fedbucket.table_models.statistics.estimates import plan_statistics_study
+from fedbucket.table_models.sums.learner import State, Total, run_in_memory, study_of
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 

@@ -24,12 +24,12 @@ from benchmarks.printing import publish
 from benchmarks.tables.dictionary_jobs import DEVELOPMENT, HELD_OUT, Job
 from benchmarks.tables.joining import run_rounds, simulate
 from fedbucket.client.holdout_key import public_holdout_key
-from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import open_store
+from fedbucket.table_models.regression.estimates import estimate
+from fedbucket.table_models.regression.model import RegressionModel
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.columns import Split, join_columns, read_split
 from fedbucket.ui.cli import main as fedbucket
 

@@ -18,18 +18,18 @@ import click
 from benchmarks.printing import publish
 from benchmarks.tables.joining import run_rounds
 from benchmarks.tables.quality import read_last_column
-from fedbucket.learners.proposals.prediction import PredictionRequest
-from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.output.notes import list_warnings
-from fedbucket.learners.regression.planning.proposal import RegressionRequest
-from fedbucket.learners.regression.planning.sparse_inputs import find_sparse_inputs
-from fedbucket.learners.sums.learner import study_of
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.studies.create.trial import draft_trial
+from fedbucket.table_models.proposals.prediction import PredictionRequest
+from fedbucket.table_models.proposals.request import ModelRequest, Scope
+from fedbucket.table_models.regression.design import Design
+from fedbucket.table_models.regression.estimates import estimate
+from fedbucket.table_models.regression.model import RegressionModel
+from fedbucket.table_models.regression.output.notes import list_warnings
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest
+from fedbucket.table_models.regression.planning.sparse_inputs import find_sparse_inputs
+from fedbucket.table_models.sums.learner import study_of
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.checks.number_profile import NumberProfile
 from fedbucket.tables.checks.typical_sizes import describe_other_unit

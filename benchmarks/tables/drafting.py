@@ -3,10 +3,10 @@
 from dataclasses import replace
 from pathlib import Path
 
-from fedbucket.learners.proposals.prediction import PredictionRequest
-from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol.errors import RequestError
 from fedbucket.studies.create.trial import write_federation
+from fedbucket.table_models.proposals.prediction import PredictionRequest
+from fedbucket.table_models.proposals.request import Scope
 from fedbucket.tables.formats.sources import Source, read_names
 from fedbucket.tables.schema.proposal import SchemaProposal
 

@@ -19,7 +19,7 @@ import numpy as np
 from benchmarks.printing import publish
 from benchmarks.tables.validation import make_table, run_study
 from fedbucket.learners.results.intervals import Estimate
-from fedbucket.learners.validation.results import ValidationResults
+from fedbucket.table_models.validation.results import ValidationResults
 from fedbucket.tables.rows.columns import Columns
 
 RISKS = np.tile([0.02, 0.04, 0.06, 0.08, 0.10], 200)  # each row's predicted risk

@@ -22,14 +22,14 @@ import numpy as np
 
 from benchmarks.printing import publish
 from benchmarks.tables.coverage import Trial, score_estimate, summarise_trials
-from fedbucket.learners.additive.evaluation import read_evaluation
-from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.sums.learner import run_in_memory
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.settings.reading import read_federation
 from fedbucket.studies.create.trial import federation_from
+from fedbucket.table_models.additive.evaluation import read_evaluation
+from fedbucket.table_models.additive.model import AdditiveModel
+from fedbucket.table_models.sums.learner import run_in_memory
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 
 _METRICS = ("auc", "log_loss", "r2")

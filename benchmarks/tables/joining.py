@@ -23,14 +23,14 @@ from benchmarks.tables.drafting import write_default_study
 from benchmarks.tables.quality import read_last_column, write_shipped_tables
 from benchmarks.tables.rival import predict_rival
 from fedbucket.client.holdout_key import public_holdout_key
-from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.additive.personalization import personalize_additive
+from fedbucket.comparisons.baselines.own_models import fit_own_models
+from fedbucket.comparisons.personalization.stacking import personalize_additive
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.proposals.request import Scope
-from fedbucket.learners.stacking.own_models import fit_own_models
-from fedbucket.learners.sums.learner import State, Total
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.settings import FederationSettings, Table, read_federation
+from fedbucket.table_models.additive.model import AdditiveModel
+from fedbucket.table_models.proposals.request import Scope
+from fedbucket.table_models.sums.learner import State, Total
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 

@@ -29,10 +29,10 @@ from torch.utils.data import TensorDataset
 from benchmarks.printing import publish
 from examples.in_memory import run
 from examples.prepare import Data, hold_out, write_data
-from fedbucket.learners.neural.baselines.convergence import train_to_convergence
-from fedbucket.learners.neural.metrics.evaluation import evaluate
-from fedbucket.learners.neural.task import Task, load_task
-from fedbucket.learners.neural.weights import load_into
+from fedbucket.comparisons.baselines.networks.convergence import train_to_convergence
+from fedbucket.networks.pytorch.metrics.evaluation import evaluate
+from fedbucket.networks.pytorch.task import Task, load_task
+from fedbucket.networks.pytorch.weights import load_into
 from fedbucket.protocol.settings import Table, read_federation
 from fedbucket.reports.runs.folder import FederationFolder, read_folder
 from fedbucket.tables.rows.encoding import read_rows

@@ -19,11 +19,11 @@ import pandas as pd
 from benchmarks.printing import publish
 from benchmarks.tables.regression import total_noise
 from benchmarks.tables.sweep.draws import draw_analysis, is_number, list_tables
-from fedbucket.learners.statistics.methods import choose_learner
-from fedbucket.learners.statistics.other_units import find_other_units
-from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.current_methods import with_current_table
+from fedbucket.table_models.statistics.methods import choose_learner
+from fedbucket.table_models.statistics.other_units import find_other_units
+from fedbucket.table_models.sums.learner import StudyParameters, run_in_memory
 from fedbucket.tables.checks.number_profile import MAX_SCALE_POINTS
 from fedbucket.tables.rows.columns import Columns, Split
 

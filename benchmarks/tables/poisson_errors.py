@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 
 from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites
-from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.estimates import estimate
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.current_methods import with_current_table
+from fedbucket.table_models.regression.design import Design
+from fedbucket.table_models.regression.estimates import estimate
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 

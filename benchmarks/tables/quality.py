@@ -32,13 +32,13 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 import fedbucket
 from benchmarks.printing import publish
 from benchmarks.tables.drafting import write_default_study
-from fedbucket.learners.additive.baseline import fit_without_noise
-from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.comparisons.baselines.additive import fit_without_noise
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create.protection import DEFAULT_EPSILON
+from fedbucket.table_models.additive.model import AdditiveModel
+from fedbucket.table_models.proposals.request import Scope
 from fedbucket.tables.rows.columns import Columns, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 

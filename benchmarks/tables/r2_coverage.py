@@ -19,12 +19,12 @@ from numpy.typing import NDArray
 from benchmarks.printing import publish
 from benchmarks.tables.coverage import score_estimate, summarise_trials
 from benchmarks.tables.validation import ALL, make_table, run_study
-from fedbucket.learners.evaluation.error_figures import evaluate_errors
-from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_sums import RiskSums
 from fedbucket.learners.results.intervals import Estimate
-from fedbucket.learners.sums.learner import State, Total
+from fedbucket.table_models.evaluation.error_figures import evaluate_errors
+from fedbucket.table_models.evaluation.error_sums import ErrorSums, read_error_moments
+from fedbucket.table_models.sums.learner import State, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 

@@ -17,9 +17,9 @@ from numpy.random import Generator
 
 from benchmarks.printing import publish
 from benchmarks.tables.coverage import list_studies, summarise_trials, tabulate_repeatedly
-from fedbucket.learners.regression.life_table import LifeTable, SurvivalPoint
-from fedbucket.learners.sums.learner import Total
 from fedbucket.protocol.settings import Table, validate
+from fedbucket.table_models.regression.life_table import LifeTable, SurvivalPoint
+from fedbucket.table_models.sums.learner import Total
 from fedbucket.tables.rows.columns import Columns, join_columns
 from fedbucket.tables.rows.encoding import Floats
 

@@ -20,8 +20,8 @@ from sklearn.metrics import r2_score, roc_auc_score
 from benchmarks.margin import count_outcomes
 from benchmarks.printing import publish
 from benchmarks.tables.joining import explain_deviance, predict_models, read_sites
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.settings import Table
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.encoding import Floats
 
 FOLDS = 4

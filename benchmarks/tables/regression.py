@@ -15,14 +15,14 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
-from fedbucket.learners.regression.cox import concordance
-from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.sums.learner import StudyParameters, Total
-from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.tables.regression import PRIVATE_ROUNDS, TAIL_VERSION
 from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
+from fedbucket.table_models.regression.cox import concordance
+from fedbucket.table_models.regression.model import RegressionModel
+from fedbucket.table_models.sums.learner import StudyParameters, Total
+from fedbucket.table_models.sums.plans import learner_for
 from fedbucket.tables.rows.columns import Columns, Split, read_split
 from fedbucket.tables.rows.encoding import Floats
 
@@ -155,7 +155,7 @@ def total_noise(epsilon: float, masked: bool, clients: int = CLIENTS) -> float:
 
 def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
     """Return the test concordance of the models that `fedbucket new` proposes for a folder of sites."""
-    from fedbucket.learners.regression.planning.proposal import RegressionRequest, propose_regression
+    from fedbucket.table_models.regression.planning.proposal import RegressionRequest, propose_regression
     from fedbucket.tables.schema.sites import Sites
 
     files = sorted(folder.glob("site-*.csv"))

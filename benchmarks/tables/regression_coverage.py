@@ -24,11 +24,11 @@ from benchmarks.tables.regression import fit_sites, total_noise
 from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, REAL_SITES, load_model
 from benchmarks.tables.skewed_tables import SKEWED_DEVELOPMENT, SKEWED_HELD_OUT
 from benchmarks.tables.unequal_sites import UNEQUAL_SITES
-from fedbucket.learners.prediction.coefficients import Estimates
-from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.regression.life_table import LifeTable
-from fedbucket.learners.regression.output.curve_exhibits import find_median
 from fedbucket.protocol.settings import Table
+from fedbucket.table_models.regression.coefficients import Estimates
+from fedbucket.table_models.regression.estimates import estimate
+from fedbucket.table_models.regression.life_table import LifeTable
+from fedbucket.table_models.regression.output.curve_exhibits import find_median
 from fedbucket.tables.rows.columns import Columns, join_columns
 from fedbucket.tables.rows.encoding import Floats
 

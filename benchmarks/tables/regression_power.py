@@ -18,13 +18,13 @@ from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites, total_noise
 from benchmarks.tables.regression_coverage import fit_pooled
 from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, load_model
-from fedbucket.learners.prediction.coefficients import Coefficient
-from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.regression.planning.forecast import PlannedFit, measure_event_rate
-from fedbucket.learners.regression.private_fit.clipped import fit_share
-from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.protocol.settings import Table
+from fedbucket.table_models.regression.coefficients import Coefficient
+from fedbucket.table_models.regression.design import Design
+from fedbucket.table_models.regression.estimates import estimate
+from fedbucket.table_models.regression.planning.forecast import PlannedFit, measure_event_rate
+from fedbucket.table_models.regression.private_fit.clipped import fit_share
+from fedbucket.table_models.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.tables.rows.columns import Columns, join_columns
 
 _MIN_ROWS = 600

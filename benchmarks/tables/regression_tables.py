@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.planning.proposal import RegressionRequest, propose_regression, with_site_effects
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
+from fedbucket.table_models.regression.design import Design
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest, propose_regression, with_site_effects
 from fedbucket.tables.rows.columns import Columns, read_split
 from fedbucket.tables.schema.sites import Sites
 

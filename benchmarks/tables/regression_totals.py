@@ -18,14 +18,14 @@ import numpy as np
 from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites
 from benchmarks.tables.sweep.draws import Draw, draw_analysis, list_tables
-from fedbucket.learners.proposals.request import Scope
-from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.planning.proposal import RegressionRequest
-from fedbucket.learners.regression.private_fit.count_total import has_uncertain_total
-from fedbucket.learners.sums.learner import StudyParameters, study_of
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.studies.propose.preparation import FromFiles, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.table_models.proposals.request import Scope
+from fedbucket.table_models.regression.design import Design
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest
+from fedbucket.table_models.regression.private_fit.count_total import has_uncertain_total
+from fedbucket.table_models.sums.learner import StudyParameters, study_of
 from fedbucket.tables.rows.columns import Columns, read_split
 
 _TOLERANCE = 0.25

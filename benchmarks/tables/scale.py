@@ -26,11 +26,11 @@ from benchmarks.tables.reading import write_table
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.blocks import choose_engine, close_clusters
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.learners.sums.plans import learner_of
-from fedbucket.learners.sums.table_sums import TableSums
 from fedbucket.protocol.model_file import model_file
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, read_federation, validate
 from fedbucket.protocol.sums import SUM, Total
+from fedbucket.table_models.sums.plans import learner_of
+from fedbucket.table_models.sums.table_sums import TableSums
 
 _SMALL_SITE_ROWS = 10_000
 _PART_ROWS = 250_000  # rows that are generated at once

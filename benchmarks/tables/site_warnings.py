@@ -16,16 +16,16 @@ import numpy as np
 from benchmarks.printing import publish
 from benchmarks.tables.joining import read_sites, run_rounds
 from benchmarks.tables.quality import read_last_column
-from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
-from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.additive.site_only import compare_with_site_effects, score_site_effects
-from fedbucket.learners.evaluation.site_calibration import find_miscalibration, warn_of_miscalibration
+from fedbucket.comparisons.site_calibration import find_miscalibration, warn_of_miscalibration
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.proposals.request import Scope
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.notices import list_warning_texts
 from fedbucket.studies.propose.preparation import FromFiles, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.table_models.additive.evaluation import list_notices, read_evaluation
+from fedbucket.table_models.additive.model import AdditiveModel
+from fedbucket.table_models.additive.site_only import compare_with_site_effects, score_site_effects
+from fedbucket.table_models.proposals.request import Scope
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import Columns, join_columns
 

@@ -16,12 +16,12 @@ import numpy as np
 from numpy.random import Generator
 
 from benchmarks.printing import publish
-from fedbucket.learners.evaluation.calibration_line import fit_calibration_line, warn_of_slope
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_bins import expit
 from fedbucket.learners.evaluation.risk_sums import RiskCounts, RiskSums, read_risk_counts
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.protocol.sums import Total
+from fedbucket.table_models.evaluation.calibration_line import fit_calibration_line, warn_of_slope
 from fedbucket.tables.rows.encoding import Floats
 
 SHAPES: dict[str, Callable[[Generator, int], Floats]] = {  # each draws true log-odds

@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 
 from benchmarks.tables.regression_tables import RealModel, counts, numbers, read_public_table
-from fedbucket.learners.regression.planning.proposal import RegressionRequest
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest
 
 _LARGE_SITES = (6800, 2900)
 _SMALL_SITES = (300, 7)  # the rows of the largest and the smallest of the other sites

@@ -27,17 +27,17 @@ from sklearn.model_selection import KFold, cross_val_predict
 from statsmodels.duration.survfunc import SurvfuncRight
 
 from benchmarks.printing import publish
-from fedbucket.learners.regression.cox import concordance
 from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.pooling import pool
-from fedbucket.learners.sums.learner import StudyParameters
-from fedbucket.learners.sums.per_site import read_sites
-from fedbucket.learners.validation.kind import ValidationKind
-from fedbucket.learners.validation.learner import ValidationLearner
-from fedbucket.learners.validation.outcomes import Findings
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.sums import Total
+from fedbucket.table_models.regression.cox import concordance
+from fedbucket.table_models.sums.learner import StudyParameters
+from fedbucket.table_models.sums.per_site import read_sites
+from fedbucket.table_models.validation.kind import ValidationKind
+from fedbucket.table_models.validation.learner import ValidationLearner
+from fedbucket.table_models.validation.outcomes import Findings
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 
 ALL = "all"

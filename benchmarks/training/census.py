@@ -37,12 +37,12 @@ from torch.utils.data import default_collate
 import fedbucket
 from benchmarks.printing import publish
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.learners.neural.data.structures import call_model
-from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
-from fedbucket.learners.neural.per_example.path_choice import PathChooser
-from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
-from fedbucket.learners.neural.privacy.private_training import private_rows
-from fedbucket.learners.neural.task import Task, load_task
+from fedbucket.networks.pytorch.data.structures import call_model
+from fedbucket.networks.pytorch.per_example.lazy_rows import RowSums, bind_rows
+from fedbucket.networks.pytorch.per_example.path_choice import PathChooser
+from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
+from fedbucket.networks.pytorch.privacy.private_training import private_rows
+from fedbucket.networks.pytorch.task import Task, load_task
 
 _TASKS = Path(__file__).resolve().parent / "architectures"
 _ROWS = 64

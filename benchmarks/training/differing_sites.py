@@ -27,9 +27,9 @@ import fedbucket
 from benchmarks.margin import count_outcomes
 from benchmarks.printing import publish
 from benchmarks.training.differing_jobs import HELD_OUT_JOBS, JOBS, DifferingJob
-from fedbucket.learners.neural.metrics.measures import compute_measures, total_batches
-from fedbucket.learners.neural.rehearsal.site import RehearsalSite
-from fedbucket.learners.neural.task import task_of
+from fedbucket.comparisons.rehearsals.kind import RehearsalSite
+from fedbucket.networks.pytorch.metrics.measures import compute_measures, total_batches
+from fedbucket.networks.pytorch.task import task_of
 
 _SIMULATED = ("alone", "federated", "personalized")
 _ALL_JOBS = JOBS | HELD_OUT_JOBS

@@ -17,18 +17,18 @@ import click
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.learners.encoder.baseline import fit_baseline
-from fedbucket.learners.encoder.cache import EmbeddingCache
-from fedbucket.learners.encoder.embedder import Embedder
-from fedbucket.learners.encoder.files import pin_encoder
-from fedbucket.learners.encoder.head import Head
-from fedbucket.learners.encoder.kind import EncoderKind
-from fedbucket.learners.encoder.proposal import DEFAULT_ENCODERS
+from fedbucket.comparisons.baselines.encoder import fit_baseline
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.tables.encoder import ENCODER_FILES
+from fedbucket.table_models.encoder.cache import EmbeddingCache
+from fedbucket.table_models.encoder.embedder import Embedder
+from fedbucket.table_models.encoder.files import pin_encoder
+from fedbucket.table_models.encoder.head import Head
+from fedbucket.table_models.encoder.kind import EncoderKind
+from fedbucket.table_models.encoder.proposal import DEFAULT_ENCODERS
+from fedbucket.table_models.sums.learner import StudyParameters, run_in_memory
 from fedbucket.tables.rows.columns import Columns, Split
 
 SITES = 5

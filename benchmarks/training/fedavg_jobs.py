@@ -17,8 +17,8 @@ from benchmarks.training.risk_jobs import divide_by_event_rate, read_credit, rea
 from benchmarks.training.skewed_jobs import SKEWED_JOBS, divide_by_class
 from benchmarks.training.small_jobs import build_mlp
 from examples.pretrained import read_fashion
-from fedbucket.learners.evaluation.concordance import count_concordant
 from fedbucket.studies.create import task as starter_task
+from fedbucket.table_models.evaluation.concordance import count_concordant
 
 Rows = tuple[Tensor, Tensor]
 

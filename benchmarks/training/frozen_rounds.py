@@ -24,8 +24,8 @@ from transformers import BertConfig, BertForSequenceClassification, ResNetConfig
 
 import fedbucket
 from fedbucket.client.assignment import Assignment
-from fedbucket.learners.neural import local_training
-from fedbucket.learners.neural.round_training import RoundTrainer
+from fedbucket.networks.pytorch import local_training
+from fedbucket.networks.pytorch.round_training import RoundTrainer
 
 JOBS = ("head", "norms", "bert", "features")
 _SAMPLED_SHARE = 0.1

@@ -25,7 +25,7 @@ from benchmarks.training import differing_jobs, small_jobs
 from benchmarks.training.differing_sites import time_calls
 from examples.demo import task as demo_task
 from examples.demo.__main__ import partition_data
-from fedbucket.learners.neural.preparation.model_comparison import ModelComparison
+from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
 
 METHODS: dict[str, dict[str, Any]] = {"private": {}, "fedavg": {"epsilon": None, "local_epochs": 1}}
 _SITES = ("north", "south", "west")

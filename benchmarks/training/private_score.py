@@ -26,8 +26,8 @@ import fedbucket
 from benchmarks.printing import publish
 from benchmarks.training.small_jobs import JOBS, Job
 from fedbucket.learners.results.intervals import Estimate
-from fedbucket.learners.tasks.score_estimates import estimate_score
-from fedbucket.learners.tasks.score_vectors import encode_accuracy, encode_risks, encode_scores, place_score_edges
+from fedbucket.networks.tasks.score_estimates import estimate_score
+from fedbucket.networks.tasks.score_vectors import encode_accuracy, encode_risks, encode_scores, place_score_edges
 from fedbucket.protocol.masking.numbers import mean_noise_sd
 from fedbucket.protocol.scoring import ScoredRound, ScoreRecord
 from fedbucket.protocol.settings import read_federation

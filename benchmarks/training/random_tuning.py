@@ -25,9 +25,9 @@ import fedbucket
 from benchmarks.printing import publish
 from benchmarks.training.small_jobs import join_rows
 from benchmarks.training.tuning_jobs import TEXT_MODEL, TuningJob, draw_job
+from fedbucket.api.script_study import write_script_study
+from fedbucket.api.simulation import simulate
 from fedbucket.studies.create.methods import LOCAL_ADAMW
-from fedbucket.ui.notebook import rehearsal
-from fedbucket.ui.notebook.script_study import write_script_study
 
 Measures = dict[str, float]
 
@@ -97,7 +97,7 @@ def train_federated(job: TuningJob, method: str) -> Measures:
 
     with (
         patch.dict(LOCAL_ADAMW.train, _VERSIONS[method]),  # `simulate` has no argument for these two
-        patch.object(rehearsal, "write_script_study", write_unmasked),
+        patch.object(simulate, "write_script_study", write_unmasked),
         warnings.catch_warnings(action="ignore", category=fedbucket.StudyWarning),
     ):
         run = fedbucket.simulate(_build(job), job.sites, epsilon=None, local_epochs=1, baselines=False, quiet=True)

@@ -24,11 +24,11 @@ from torch.utils.data import Subset, TensorDataset
 
 from benchmarks.printing import publish
 from benchmarks.training.small_jobs import JOBS, Job
-from fedbucket.learners.neural.baselines.rivals import train_rival
-from fedbucket.learners.neural.baselines.work import Allowance
-from fedbucket.learners.neural.metrics.measures import score_measures
-from fedbucket.learners.neural.task import task_of
+from fedbucket.comparisons.baselines.networks.rivals import train_rival
+from fedbucket.comparisons.baselines.networks.work import Allowance
 from fedbucket.learners.results.scores import gains
+from fedbucket.networks.pytorch.metrics.measures import score_measures
+from fedbucket.networks.pytorch.task import task_of
 
 _TUTORIAL = Path(__file__).parents[2] / "docs/tutorial/the-loop-by-hand.md"
 _COVERAGE_JOBS = ("bad-loans", "card-defaults", "churn", "digits")

@@ -22,7 +22,7 @@ import fedbucket
 from benchmarks.printing import publish
 from benchmarks.training import fashion_task
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.deployment.connect.connection import Connection
+from fedbucket.api.connect.connection import Connection
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.stores import open_store
 from fedbucket.ui.cli import main as fedbucket_command

@@ -26,8 +26,8 @@ from benchmarks.printing import publish
 from benchmarks.training.sampled_rounds import start_study
 from benchmarks.training.small_jobs import JOBS, Job, Rows, Score
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.learners.neural.standardize import find_standardize
-from fedbucket.learners.tasks.fit_warnings import list_fit_warnings
+from fedbucket.networks.pytorch.standardize import find_standardize
+from fedbucket.networks.tasks.fit_warnings import list_fit_warnings
 from fedbucket.protocol import keys
 from fedbucket.protocol.stores import exists, open_store
 

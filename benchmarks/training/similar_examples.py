@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 from benchmarks.printing import publish
 from benchmarks.training import differing_jobs, fedavg_jobs, small_jobs
 from benchmarks.training.small_jobs import Rows
-from fedbucket.learners.neural.checks.similar_examples import has_similar_neighbours
+from fedbucket.networks.pytorch.checks.similar_examples import has_similar_neighbours
 
 _PATIENTS = 100
 _INPUTS = 8

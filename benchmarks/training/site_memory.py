@@ -218,7 +218,7 @@ def main(
     cases: tuple[str, ...], bert: bool, out: Path | None, as_function: Path | None, as_script: Path | None
 ) -> None:
     if as_function or as_script:
-        import_module("fedbucket.learners.neural.site")  # the libraries belong to the memory at rest
+        import_module("fedbucket.networks.pytorch.site")  # the libraries belong to the memory at rest
         gc.disable()  # otherwise, luck decides whether a reference cycle still holds an upload
     if as_function:
         return _act_as_function(as_function)

@@ -24,8 +24,8 @@ from fedbucket.client.dask_nanny import RestoringNanny
 from fedbucket.client.dask_security import EofTolerantSecurity
 from fedbucket.protocol.errors import BlockLost, ClusterError, FedbucketError
 from fedbucket.protocol.settings.dask import DaskSettings, is_protected
+from fedbucket.scratch import temporary_folder
 from fedbucket.tables.blocks.building import Item, Result
-from fedbucket.tables.blocks.scratch import temporary_folder
 
 log = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import FederationSettings
 
-_HERE = Path(__file__).parent
-BUILT_IN: Mapping[str, Path] = {"table": _HERE / "neural/table_task.py"}
+_PACKAGE = Path(__file__).parents[1]
+BUILT_IN: Mapping[str, Path] = {"table": _PACKAGE / "networks/pytorch/on_tables/table_task.py"}
 """The file of each built-in task, by the name that an agreement gives it."""
 
 

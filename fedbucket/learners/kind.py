@@ -62,7 +62,7 @@ class ModelKind(ABC):
         init_file: the name of a file beside federation.toml whose content is embedded in global model 0, such as
             the model that a validation study validates.
         stored_models: the classes that `load` returns, by the name under which a pickled estimator stores them. These
-            names, and those of the classes' fields, are a stored format (`learners.plain_models`).
+            names, and those of the classes' fields, are a stored format (`api.scikit_learn.plain_models`).
     """
 
     needs_torch: ClassVar[bool] = False

@@ -8,57 +8,57 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, cast
 
-from fedbucket.learners.arrays.detection import is_array_task
 from fedbucket.learners.kind import ModelKind, TaskCode
-from fedbucket.learners.tasks.kind import TaskKind
+from fedbucket.learners.task_detection import is_array_task
+from fedbucket.networks.tasks.kind import TaskKind
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings
 
 if TYPE_CHECKING:
-    from fedbucket.learners.proposals.request import ModelRequest
+    from fedbucket.table_models.proposals.request import ModelRequest
 
 KINDS: Mapping[str, str] = {
-    "additive": "additive.kind:AdditiveKind",
-    "trees": "trees.kind:TreesKind",
-    "encoder": "encoder.kind:EncoderKind",
-    "glm": "regression.kind:RegressionKind",
-    "survival": "regression.kind:RegressionKind",
-    "statistics": "statistics.kind:StatisticsKind",
-    "counts": "statistics.kind:CountsKind",
-    "validation": "validation.kind:ValidationKind",
-    "logistic": "neural.kind:NeuralKind",
-    "linear": "neural.kind:NeuralKind",
-    "mlp": "neural.kind:NeuralKind",
-    "pytorch task": "neural.kind:NeuralKind",
-    "numpy task": "arrays.kind:ArrayKind",
-    "external": "external.kind:ExternalKind",
-    "rehearsal": "neural.rehearsal.site:RehearsalKind",
+    "additive": "table_models.additive.kind:AdditiveKind",
+    "trees": "table_models.trees.kind:TreesKind",
+    "encoder": "table_models.encoder.kind:EncoderKind",
+    "glm": "table_models.regression.kind:RegressionKind",
+    "survival": "table_models.regression.kind:RegressionKind",
+    "statistics": "table_models.statistics.kind:StatisticsKind",
+    "counts": "table_models.statistics.kind:CountsKind",
+    "validation": "table_models.validation.kind:ValidationKind",
+    "logistic": "networks.pytorch.kind:NeuralKind",
+    "linear": "networks.pytorch.kind:NeuralKind",
+    "mlp": "networks.pytorch.kind:NeuralKind",
+    "pytorch task": "networks.pytorch.kind:NeuralKind",
+    "numpy task": "networks.arrays.kind:ArrayKind",
+    "external": "networks.external.kind:ExternalKind",
+    "rehearsal": "comparisons.rehearsals.kind:RehearsalKind",
 }
 """The class of each value of `table.model` and of each kind of task. It is imported on first use."""
 
 REQUESTS: Mapping[str, str] = {
-    "glm": "regression.planning.proposal:RegressionRequest",
-    "survival": "regression.planning.proposal:RegressionRequest",
-    "statistics": "statistics.proposal:StatisticsRequest",
-    "counts": "statistics.proposal:StatisticsRequest",
-    "validation": "validation.proposal:ValidationRequest",
-    "encoder": "encoder.proposal:EncoderRequest",
+    "glm": "table_models.regression.planning.proposal:RegressionRequest",
+    "survival": "table_models.regression.planning.proposal:RegressionRequest",
+    "statistics": "table_models.statistics.proposal:StatisticsRequest",
+    "counts": "table_models.statistics.proposal:StatisticsRequest",
+    "validation": "table_models.validation.proposal:ValidationRequest",
+    "encoder": "table_models.encoder.proposal:EncoderRequest",
 }
 """The request class of each value of `table.model` that has its own options. The help lists them in this order."""
-_DEFAULT_REQUEST = "proposals.prediction:PredictionRequest"
+_DEFAULT_REQUEST = "table_models.proposals.prediction:PredictionRequest"
 
 
 def kind_named(name: str) -> type[ModelKind]:
     """Import and return the class that `KINDS` registers as `name`; raises SettingsError for an unknown name."""
     if name not in KINDS:
         raise SettingsError("table.model", [f"expected one of {', '.join(KINDS)}, got {name!r}: upgrade fedbucket"])
-    return cast(type[ModelKind], resolve_name(f"fedbucket.learners.{KINDS[name]}"))
+    return cast(type[ModelKind], resolve_name(f"fedbucket.{KINDS[name]}"))
 
 
 def request_named(model: str | None) -> type["ModelRequest"]:
     """Return the request class for a value of `table.model`. None selects the default model."""
     name = _DEFAULT_REQUEST if model is None else REQUESTS.get(model, _DEFAULT_REQUEST)
-    return cast(type["ModelRequest"], resolve_name(f"fedbucket.learners.{name}"))
+    return cast(type["ModelRequest"], resolve_name(f"fedbucket.{name}"))
 
 
 def list_request_classes() -> tuple[type["ModelRequest"], ...]:

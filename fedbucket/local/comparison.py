@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 from pydantic import Field
 
+from fedbucket.comparisons.baselines.own_baselines import OwnScores
+from fedbucket.comparisons.personalization.personalized import NOT_COVERED
 from fedbucket.files import write_file
-from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.results.baseline_checks import choose_error_metric, has_learned
 from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS
 from fedbucket.learners.results.scores import ConstantScores, Scores, ScoresBySet, average, combine_scores, gains
 from fedbucket.local.executor import Executor, value_of, wait_for_any
-from fedbucket.local.own_baselines import OwnScores
 from fedbucket.local.progress import Progress
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.records import Metrics

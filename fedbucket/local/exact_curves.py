@@ -9,10 +9,10 @@ from numpy.typing import NDArray
 from fedbucket.client.started_reading import keep_started_reading
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.plans import sum_kind_of
 from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.reports.runs.table_models import read_file_model
+from fedbucket.table_models.sums.plans import sum_kind_of
 from fedbucket.tables.rows.columns import join_columns
 from fedbucket.tables.rows.encoding import Floats
 

@@ -9,7 +9,7 @@ from typing import Any
 from fedbucket.client import consent
 from fedbucket.client.data import client_source
 from fedbucket.client.started_reading import keep_started_reading
-from fedbucket.learners.flow_results import describe_flow, read_absences
+from fedbucket.learners.results.flow_results import describe_flow, read_absences
 from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder

@@ -12,7 +12,7 @@ from fedbucket.protocol.sums import State, SumRound, Total
 # The kinds of model import the aggregator and the client, so this package cannot import them. The function that looks
 # up a kind is resolved by name on first use.
 _KIND_LOOKUP = "fedbucket.learners.kinds:kind_of"
-_SCORE_EDGES = "fedbucket.learners.tasks.score_vectors:place_score_edges"
+_SCORE_EDGES = "fedbucket.networks.tasks.score_vectors:place_score_edges"
 
 
 class Kind(Protocol):

@@ -128,8 +128,9 @@ class ProbeResponder:
         """A digest of the party's source code and of the shared packages, which identifies the deployed version."""
         digest = sha256()
         root = Path(__file__).parents[1]
-        not_always_packed = (root / "learners/neural", root / "tables/sql")  # some function packages lack these
-        for folder in (root / "protocol", root / "tables", root / "learners", self.side):
+        not_always_packed = (root / "networks/pytorch", root / "tables/sql")  # some function packages lack these
+        shared = [root / name for name in ("protocol", "tables", "learners", "networks", "table_models")]
+        for folder in (*shared, self.side):
             if not folder.is_dir():
                 raise FileNotFoundError(f"{folder} is missing: install or deploy fedbucket again")
             for source in list_matching(folder, "**/*.py"):

@@ -1,7 +1,7 @@
 """The scoring rounds of `metrics.private_score`: the cells of an update, and the totals that the models carry.
 
 A scoring round takes no step. Each held-out example adds a vector of norm at most 1 to the update's statistics
-(`learners.tasks.score_vectors`). The coordinator chooses only the weights and the edges of the bins of risk.
+(`networks.tasks.score_vectors`). The coordinator chooses only the weights and the edges of the bins of risk.
 """
 
 from collections.abc import Mapping

@@ -24,11 +24,8 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
-from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.sums.plans import learner_of, unused_settings
-from fedbucket.learners.sums.row_flow import FlowCountingLearner
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused, DifferentContent, SettingsError
 from fedbucket.protocol.masking.numbers import count_honest_clients, sum_fixed_point
@@ -41,6 +38,9 @@ from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.content.reader import read_findings, read_result
+from fedbucket.table_models.additive.model import AdditiveModel
+from fedbucket.table_models.sums.plans import learner_of, unused_settings
+from fedbucket.table_models.sums.row_flow import FlowCountingLearner
 from fedbucket.tables.rows.columns import read_split
 from tests.support.data.tables import PATIENTS, PRIVACY, TableFederation, patients, schema, table_settings
 from tests.support.federations.sum_rounds import NO_PRIVACY, charges_of, run_with_absences

@@ -9,7 +9,7 @@ from torch import nn
 
 from benchmarks.training import random_tuning
 from benchmarks.training.tuning_jobs import TuningJob, divide_rows
-from fedbucket.learners.neural.fixed_statistics import plan_statistics
+from fedbucket.networks.pytorch.fixed_statistics import plan_statistics
 
 GROUPS = torch.arange(4000) % 4
 
@@ -58,7 +58,7 @@ def test_each_method_trains_with_its_own_version(monkeypatch):
         return plan_statistics(module, settings, *arguments)
 
     versions = []
-    monkeypatch.setattr("fedbucket.learners.neural.round_training.plan_statistics", record_version)
+    monkeypatch.setattr("fedbucket.networks.pytorch.round_training.plan_statistics", record_version)
     job = TuningJob("linear", "new head", "alike", lambda: nn.Linear(2, 2), {"a": draw(40), "b": draw(41)}, draw(200))
     scores = [random_tuning.train_federated(job, method)["score"] for method in ("version_2", "default")]
     assert min(scores) > 0.9

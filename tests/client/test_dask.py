@@ -18,8 +18,8 @@ from distributed import LocalCluster, Security
 from fedbucket.client import dask_cluster
 from fedbucket.client.blocks import close_clusters
 from fedbucket.client.dask_cluster import Cluster
-from fedbucket.learners.sums.table_sums import TableSums
 from fedbucket.protocol.errors import BlockLost, ClusterError, SettingsError
+from fedbucket.table_models.sums.table_sums import TableSums
 from tests.repository.imports import ROOT
 from tests.support.data.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
 from tests.support.data.dask_tasks import KillOnce, describe_worker

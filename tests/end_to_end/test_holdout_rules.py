@@ -11,9 +11,7 @@ import pytest
 from fedbucket.client.consortium import budgets
 from fedbucket.client.holdout_key import derive_holdout_key, public_holdout_key
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.local.run import composed_guarantee
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import LedgerError
@@ -22,6 +20,8 @@ from fedbucket.protocol.settings import Budget, ClientSettings, FileFormat
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.sums import Total
 from fedbucket.protocol.weights import layout
+from fedbucket.table_models.additive.evaluation import read_evaluation
+from fedbucket.table_models.sums.row_flow import read_flow
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.columns import Split, read_split
 from tests.support.data.tables import NUMERIC, schema, table_settings

@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner
 
 from fedbucket.deployment.runtime.client_side import job
-from fedbucket.learners.sums.table_sums import TableSums
 from fedbucket.protocol.errors import TaskError
+from fedbucket.table_models.sums.table_sums import TableSums
 from fedbucket.tables.formats import limits
 from fedbucket.tables.rows import parsing
 from fedbucket.ui.cli import main

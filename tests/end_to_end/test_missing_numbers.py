@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from fedbucket.learners.additive.evaluation import list_notices
 from fedbucket.learners.results.flow import warn_of_left_out_rows
 from fedbucket.learners.results.intervals import estimate_from_sd
+from fedbucket.table_models.additive.evaluation import list_notices
 from tests.support.data.site_tables import draft_study, join_notices, write_columns
 from tests.support.learners.drafted_fits import run_draft
 from tests.support.studies.member_folders import read_json, run

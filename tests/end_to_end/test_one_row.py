@@ -13,10 +13,8 @@ from hypothesis import strategies as st
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
 from fedbucket.protocol.consortium.invitations import Invitation
 from fedbucket.protocol.errors import PrivacyError, SettingsError
 from fedbucket.protocol.model_file import TableModelFile
@@ -28,6 +26,8 @@ from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states,
 from fedbucket.studies.check.table_check import check_table
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.propose.start import describe_noise_level, first_model
+from fedbucket.table_models.additive.learner import AdditiveLearner
+from fedbucket.table_models.sums.learner import StudyParameters, run_in_memory
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import Split
 from fedbucket.ui.cli.consortium.join import check_data

@@ -149,7 +149,7 @@ def text_encoder(tmp_path_factory):
 
     def pin():
         pytest.importorskip("transformers")
-        from fedbucket.learners.encoder.files import pin_encoder
+        from fedbucket.table_models.encoder.files import pin_encoder
         from tests.support.learners.tiny_encoders import save_encoder
 
         folder = save_encoder(tmp_path_factory.mktemp("text") / "encoder", "text")

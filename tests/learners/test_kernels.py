@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from fedbucket.learners.regression.private_fit.clipped_sums import _multiply
-from fedbucket.learners.trees.binning import _count_cuts
+from fedbucket.table_models.regression.private_fit.clipped_sums import _multiply
+from fedbucket.table_models.trees.binning import _count_cuts
 
 
 def test_row_product_is_independent_of_other_rows():

@@ -17,7 +17,7 @@ import pytest
 
 import fedbucket
 from fedbucket.protocol import system
-from fedbucket.tables.blocks.scratch import scratch_root
+from fedbucket.scratch import scratch_root
 from tests.platforms.commands import SITES, finish, run, started, write_table
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,7 @@ from fedbucket.protocol import shell, system
 from fedbucket.protocol.errors import AlreadyExists, FedbucketError, NotFound, StoreError
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lock import is_interrupted, lock_run
-from fedbucket.tables.blocks.scratch import Lease, scratch_root
+from fedbucket.scratch import Lease, scratch_root
 from fedbucket.ui.cli import main
 from tests.platforms.commands import run, write_table
 

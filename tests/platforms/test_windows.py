@@ -12,7 +12,7 @@ from fedbucket.files import private_scratch, replacing
 from fedbucket.protocol import shell, system, win32
 from fedbucket.protocol.errors import ScratchError
 from fedbucket.protocol.stores.file import FileStore
-from fedbucket.tables.blocks.scratch import scratch_root
+from fedbucket.scratch import scratch_root
 from fedbucket.tables.blocks.spill import SpillFile
 
 

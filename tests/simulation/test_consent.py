@@ -22,7 +22,6 @@ from fedbucket.client.consortium.deciding import record_withdrawal
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.client.update import Learned
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.settings import Budget
@@ -30,6 +29,7 @@ from fedbucket.protocol.stores import exists
 from fedbucket.protocol.sums import SUM
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.start import first_model
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.columns import Split
 from tests.simulation.consortium_steps import step
 from tests.simulation.mutants import Edit, Mutant

@@ -16,14 +16,14 @@ from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.files import private_scratch
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ClusterError, LimitExceeded, NotFound, TaskError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.weights.file import open_weights
+from fedbucket.scratch import require_space, scratch_root, temporary_folder
+from fedbucket.table_models.sums.scale import find_block_obstacle, judge_size
 from fedbucket.tables.blocks.plan import RowPlan
-from fedbucket.tables.blocks.scratch import require_space, scratch_root, temporary_folder
 from fedbucket.tables.blocks.size import count_rows, is_large
 from fedbucket.tables.formats.image_folders import find_manifest
 from fedbucket.tables.formats.reading import describe_missing, read_column_names

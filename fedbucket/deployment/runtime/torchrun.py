@@ -27,7 +27,7 @@ from fedbucket.protocol.settings.client import Torchrun
 from fedbucket.protocol.stores import exists, open_store
 
 if TYPE_CHECKING:
-    from fedbucket.learners.neural.distributed.rank_group import RankGroup
+    from fedbucket.networks.pytorch.distributed.rank_group import RankGroup
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ def join_ranks(launch: Launch, client: ClientSettings, environment: MutableMappi
     """Connect to the other ranks; raises SettingsError or RankLost. This changes the process's `environment`."""
     settings = client.torchrun or Torchrun()
     rendezvous = choose_rendezvous(launch, settings, environment)
-    from fedbucket.learners.neural.distributed.rank_group import RankGroup
+    from fedbucket.networks.pytorch.distributed.rank_group import RankGroup
 
     if rendezvous is not None:
         environment["GLOO_SOCKET_IFNAME"] = _LOOPBACK
@@ -119,7 +119,7 @@ def serve_rank_zero(group: "RankGroup", launch: Launch, client: ClientSettings, 
         folder: the base of relative paths in the settings.
         data: the local folder for data downloaded from a bucket.
     """
-    from fedbucket.learners.neural.distributed.rank_worker import RankWorker
+    from fedbucket.networks.pytorch.distributed.rank_worker import RankWorker
 
     if client.device == "cuda":
         client = client.model_copy(update={"device": f"cuda:{launch.local_rank}"})

@@ -1,6 +1,6 @@
 """Named access to the tensors of the two evaluation rounds."""
 
-from fedbucket.learners.sums.state_view import Scalar, StateView, TensorField
+from fedbucket.learners.state_view import Scalar, StateView, TensorField
 
 
 class EvaluationState(StateView):

@@ -24,7 +24,7 @@ from fedbucket.local.emulators.hosts.process import Process
 from fedbucket.local.emulators.placement import Cloud, Placement
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
-from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
+from fedbucket.scratch import delete_abandoned, scratch_root
 
 _QUEUE = "objects"
 _TIMER_SECONDS = 5.0  # the time between two timer calls; a real cloud uses minutes, because each call costs money

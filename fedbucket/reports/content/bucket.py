@@ -19,7 +19,7 @@ from fedbucket.aggregator.next_model import read_pruned, read_summary
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.outsiders import outsiders_in, store_outsiders
-from fedbucket.learners.tasks.tensor_roles import count_noised_weights
+from fedbucket.networks.tasks.tensor_roles import count_noised_weights
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import InvalidTensorFile, NotFound, Refused
 from fedbucket.protocol.privacy.earlier_training import read_earlier_training

@@ -10,7 +10,7 @@ from fedbucket.client.data import choose_download_scratch
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.settings import ClientSettings
 from fedbucket.reports.runs.folder import RunFolder
-from fedbucket.tables.blocks.scratch import Lease, delete_abandoned, scratch_root
+from fedbucket.scratch import Lease, delete_abandoned, scratch_root
 
 _leases: defaultdict[Path, dict[Path, Lease]] = defaultdict(dict)  # this process's leases, by run and scratch root
 

@@ -26,8 +26,7 @@ from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.files import private_scratch
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.scale import judge_size
-from fedbucket.learners.tasks.tensor_roles import count_noised_weights
+from fedbucket.networks.tasks.tensor_roles import count_noised_weights
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, StoreError
 from fedbucket.protocol.notices import Notice, list_warning_texts
@@ -44,6 +43,7 @@ from fedbucket.studies.members.member_access import is_deployed
 from fedbucket.studies.propose.site_memory import note_site_memory
 from fedbucket.studies.propose.start import first_model
 from fedbucket.studies.propose.storage import note_large_storage
+from fedbucket.table_models.sums.scale import judge_size
 from fedbucket.tables.blocks.size import count_rows
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.checks.fitness import Fitness, assess

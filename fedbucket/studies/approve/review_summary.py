@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.rounding import format_percent
-from fedbucket.learners.tasks.site_steps import MAX_REPEATS, has_unequal_steps
+from fedbucket.networks.tasks.site_steps import MAX_REPEATS, has_unequal_steps
 from fedbucket.protocol.moment_weights import allows_moment_weights, follows_version_2
 from fedbucket.protocol.notices import Notice, list_warning_texts, without_repeats
 from fedbucket.protocol.privacy.absence_cost import describe_absence_cost, describe_needed_approvals

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.learners.sums.learner import State, SumLearner, Total
 from fedbucket.protocol.settings import Category, Date, Table
+from fedbucket.table_models.sums.learner import State, SumLearner, Total
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 

@@ -8,7 +8,7 @@ The other gives zero or, under replace-one, the opposite update.
 
 The training games test that bound on the norm, if ε protects an example. A client trains on data sets that differ in
 one row. It starts from a *probe*: a model with weights that a hostile parent could choose
-(`learners.neural.privacy.audit_probes`). The game uses the probe under which the two updates differ most. Models whose
+(`networks.pytorch.privacy.audit_probes`). The game uses the probe under which the two updates differ most. Models whose
 per-example gradients cannot be vectorised are trained by separate code, the *general gradient path*, which has its own
 game. That game's probes keep state between calls, in an attempt to let one row affect the gradients of other rows.
 
@@ -39,8 +39,8 @@ from fedbucket.client.privacy.audit import audit
 from fedbucket.client.privacy.mechanisms import Mechanism, mechanism_of
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
-from fedbucket.learners.neural.local_training import LocalTraining
-from fedbucket.learners.neural.privacy.audit_probes import (
+from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.privacy.audit_probes import (
     Probe,
     list_hostile_queries,
     make_neighbouring_tasks,
@@ -49,8 +49,8 @@ from fedbucket.learners.neural.privacy.audit_probes import (
     stateful_probes,
     with_input_layers,
 )
-from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.weights import arrays_of, list_floating
+from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.weights import arrays_of, list_floating
 from fedbucket.protocol import keys
 from fedbucket.protocol.clipping import (
     HISTOGRAM,

@@ -21,14 +21,14 @@ from fedbucket.client.privacy.audit import audit, audited_epsilon
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.mechanisms.bounded_sum import SumMechanism
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.learners.sums.learner import State, SumLearner
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.masking.numbers import sum_fixed_point
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.sums import SUM
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.studies.audit.result import Audited
+from fedbucket.table_models.sums.learner import State, SumLearner
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, person_weights
 from fedbucket.tables.rows.encoding import Floats
 

@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import Any
 
 from fedbucket.learners.site import Site
-from fedbucket.learners.sums.table_sums import divide_as_declared
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import NOT_NOISED
 from fedbucket.protocol.settings import ClientEntry, ClientSettings, FederationSettings, Numeric, Table
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.studies.check.table_findings import TableFindings, count_units
+from fedbucket.table_models.sums.table_sums import divide_as_declared
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration

@@ -3,9 +3,9 @@
 import re
 from collections.abc import Collection, Sequence
 
-from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.proposals.unsupported import require_no_formula
 from fedbucket.protocol.errors import RequestError
+from fedbucket.table_models.proposals.request import ModelRequest, Scope
+from fedbucket.table_models.proposals.unsupported import require_no_formula
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.rows.inclusion import SYMBOL_OPERATOR
 from fedbucket.tables.schema.persons import find_persons, names_person

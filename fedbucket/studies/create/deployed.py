@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.files import creating_folder
-from fedbucket.learners.proposals.defaults import MIN_QUORUM
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.file_names import list_matching
 from fedbucket.protocol.settings import check_identifier
 from fedbucket.studies.create.builder import Outline, build_federation
 from fedbucket.studies.create.methods import LOCAL_SGD, StudyOptions, choose_method
 from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
+from fedbucket.table_models.proposals.defaults import MIN_QUORUM
 
 _PLACEHOLDER_EXAMPLES = 100
 

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-from fedbucket.learners.sums.scale import judge_size
 from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.table_models.sums.scale import judge_size
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.schema.proposal import SchemaProposal

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from fedbucket.learners.kinds import kind_named
-from fedbucket.learners.sums.kind import SumKind
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
+from fedbucket.table_models.sums.kind import SumKind
 from fedbucket.tables.blocks.streaming import stream_rows
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.exclusions import OutcomeLosses, warn_of_many_exclusions

@@ -7,9 +7,9 @@ be too narrow. So an identifier that repeats is either taken for the person, or 
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
+from fedbucket.table_models.proposals.request import ModelRequest
 from fedbucket.tables.checks.repeats import ends_in_id, find_repeats, find_sorted_identifiers
 from fedbucket.tables.formats.cells import is_identifier_name
 from fedbucket.tables.formats.sources import Source

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from fedbucket.files import write_secret
-from fedbucket.learners.proposals.defaults import CLIP_NORM, DELTA, MECHANISM
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import STATISTICS_EPSILON
 from fedbucket.studies.create.settings_text import format_lines, format_section
+from fedbucket.table_models.proposals.defaults import CLIP_NORM, DELTA, MECHANISM
 
 DEFAULT_EPSILON = MODEL_EPSILON
 IF_MASKS_FAIL = 4  # the proposed `max_epsilon_if_masks_fail`, as a multiple of ε

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from fedbucket.learners.kinds import kind_named
-from fedbucket.learners.proposals.defaults import MIN_QUORUM, can_mask
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.automatic_rates import TABLE_RATES
@@ -13,6 +12,7 @@ from fedbucket.studies.create.builder import Outline
 from fedbucket.studies.create.methods import Method, StudyOptions, choose_method
 from fedbucket.studies.create.section import format_table_section
 from fedbucket.studies.create.templates import DP_SGD, PRIVATE_WITHOUT_TEMPLATE
+from fedbucket.table_models.proposals.defaults import MIN_QUORUM, can_mask
 from fedbucket.tables.schema.proposal import SchemaProposal
 
 _GRADIENT_OPTIONS = ("mechanism", "clip_norm", "learning_rate", "sampling_probability", "share_metrics")

@@ -4,21 +4,21 @@ from pathlib import Path
 
 from fedbucket.client import consent
 from fedbucket.client.comparisons import read_own_warnings
+from fedbucket.comparisons.site_calibration import warn_of_miscalibration
 from fedbucket.deployment.runtime.sites import open_agreed_site
-from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.baseline_checks import describe_failure, name_local_models, warn_of_failure
 from fedbucket.learners.results.made_up import require_real_study
 from fedbucket.learners.results.scores import ClientEvaluation, Scores, warn_of_shape_groups
 from fedbucket.learners.results.stored_notices import read_notices
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.scale import warn_of_samples
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound, SettingsError, TaskError
 from fedbucket.protocol.public import newest_model, read_settings
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.settings.retired import require_current_split
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
+from fedbucket.table_models.sums.scale import warn_of_samples
 
 
 def can_evaluate(settings: FederationSettings) -> bool:

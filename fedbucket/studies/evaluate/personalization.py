@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from fedbucket.comparisons.personalization.personalized import Personalized, dump_personalized
 from fedbucket.deployment.runtime.sites import open_agreed_site
 from fedbucket.files import replacing
 from fedbucket.learners.kinds import kind_named, kind_of
-from fedbucket.learners.personalization import Personalized, dump_personalized
 from fedbucket.learners.results.comparison import BEST_ALONE
 from fedbucket.learners.results.made_up import require_real_study
 from fedbucket.learners.results.scores import Scores

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from fedbucket.client.consortium.other_units import describe_other_units
-from fedbucket.learners.sums.plans import spent_share
 from fedbucket.protocol.endings import DISCARDING
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.studies.budget.budget_text import format_epsilon
 from fedbucket.studies.monitor.overview import StudyDetails
+from fedbucket.table_models.sums.plans import spent_share
 
 _ROUNDING_TOLERANCE = 1e-6  # so that 1.99999999 is shown as 2.0, and not as 1.9
 _Cost = tuple[Guarantee, float]  # a study's guarantee, and the share of it that its closed rounds have spent

@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.tasks.tensor_roles import list_untrained
-from fedbucket.learners.tasks.training_plan import add_training_plan
+from fedbucket.networks.tasks.tensor_roles import list_untrained
+from fedbucket.networks.tasks.training_plan import add_training_plan
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import Origin
 from fedbucket.protocol.consortium.records import Opening

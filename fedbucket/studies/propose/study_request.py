@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.table_models.proposals.request import ModelRequest, Scope
 
 
 @dataclass(frozen=True)

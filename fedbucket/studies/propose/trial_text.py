@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.privacy import WEAK_EPSILON
-from fedbucket.learners.tasks.score_results import summarise_scoring
+from fedbucket.networks.tasks.score_results import summarise_scoring
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.privacy.rounding import format_spent, round_epsilon

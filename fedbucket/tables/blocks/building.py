@@ -14,10 +14,10 @@ import numpy as np
 from pydantic import BaseModel, ValidationError
 
 from fedbucket.protocol.errors import TaskError
+from fedbucket.scratch import open_private, require_space
 from fedbucket.tables.blocks.files import BlockInfo
 from fedbucket.tables.blocks.partitions import Partition, Partitioner, encode_partition, write_records
 from fedbucket.tables.blocks.plan import RowPlan
-from fedbucket.tables.blocks.scratch import open_private, require_space
 from fedbucket.tables.blocks.size import count_rows, rows_within
 from fedbucket.tables.formats import limits
 from fedbucket.tables.formats.progress import track_reading

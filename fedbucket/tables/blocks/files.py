@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol import system
 from fedbucket.protocol.errors import BlockLost
+from fedbucket.scratch import open_private
 from fedbucket.tables.blocks.plan import WORD_BYTES, RowPlan
-from fedbucket.tables.blocks.scratch import open_private
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.left_out import LeftOut
 

@@ -19,9 +19,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedbucket.scratch import open_private
 from fedbucket.tables.blocks.files import BlockInfo, describe_loss, write_block
 from fedbucket.tables.blocks.plan import FIRST_CELL, IS_HELD_OUT, OWN_PERSON, PERSON, STATUS, WORD_BYTES, RowPlan
-from fedbucket.tables.blocks.scratch import open_private
 from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.rows.columns import Columns, code_persons, person_weights
 from fedbucket.tables.rows.encoding import Floats, Splitter, hold_out_by_content

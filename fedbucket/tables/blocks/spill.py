@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol import system
-from fedbucket.tables.blocks.scratch import Lease, create_root, explaining_disk_errors, scratch_root
+from fedbucket.scratch import Lease, create_root, explaining_disk_errors, scratch_root
 from fedbucket.tables.formats.sources import scratch_of
 
 

@@ -17,10 +17,10 @@ from fedbucket._version import __version__
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import BlockLost
 from fedbucket.protocol.settings import Table
+from fedbucket.scratch import Lease, empty_folder, scratch_root
 from fedbucket.tables.blocks.building import Engine, Result, build_blocks, map_in_process, read_manifest, with_progress
 from fedbucket.tables.blocks.files import BlockFile
 from fedbucket.tables.blocks.plan import RowPlan
-from fedbucket.tables.blocks.scratch import Lease, empty_folder, scratch_root
 from fedbucket.tables.blocks.size import is_large, rows_within
 from fedbucket.tables.formats import limits
 from fedbucket.tables.formats.sources import declaration_of, fingerprint, scratch_of

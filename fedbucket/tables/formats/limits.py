@@ -15,7 +15,7 @@ MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is hel
 MAX_SHEET_CELLS = 100_000_000  # from A1 to a sheet's last filled row and column
 MAX_BLANK_CELLS = 5_000_000  # of those, in wholly empty rows and columns
 # Rows before the inclusion criteria. The privacy noise assumes that one row changes a sum by a norm of at most 1. To
-# keep that true despite rounding errors, sums are multiplied by `learners.sums.learner.ROW_NORM`, slightly below 1.
+# keep that true despite rounding errors, sums are multiplied by `table_models.sums.learner.ROW_NORM`, slightly below 1.
 # That margin is enough for a sum of this many rows.
 MAX_ROWS = 10**8
 

@@ -22,7 +22,7 @@ from pyarrow import parquet
 
 from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.protocol.settings import FileFormat
-from fedbucket.tables.blocks.scratch import Lease, explaining_disk_errors, scratch_root
+from fedbucket.scratch import Lease, explaining_disk_errors, scratch_root
 from fedbucket.tables.blocks.spill import ScratchTable
 from fedbucket.tables.detect.detection import MOSTLY, Detection
 from fedbucket.tables.formats.arrow import ArrowColumn, ArrowText

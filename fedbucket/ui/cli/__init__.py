@@ -15,7 +15,7 @@ from click.shell_completion import CompletionItem
 
 from fedbucket._version import __version__
 from fedbucket.protocol import system
-from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
+from fedbucket.scratch import delete_abandoned, scratch_root
 from fedbucket.ui.cli.new_overview import make_help_command
 from fedbucket.ui.cli.signals import unwinding_on_signals
 

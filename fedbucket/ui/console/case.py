@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
-from fedbucket.learners.evaluation.presentation import INCLUDES_SITE
 from fedbucket.learners.prediction.explanation import Explanation
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.exhibits import CI
@@ -24,6 +23,7 @@ from fedbucket.learners.results.rounding import (
     format_significant,
 )
 from fedbucket.learners.results.study import Answer
+from fedbucket.table_models.evaluation.presentation import INCLUDES_SITE
 from fedbucket.wording import SPACE, capitalize_first
 
 _LARGEST_EXPONENT = 700.0  # math.exp overflows above 709

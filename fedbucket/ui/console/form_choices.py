@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 from werkzeug.datastructures import MultiDict
 
-from fedbucket.learners.proposals.defaults import ADDITIONS, choose_epsilon
-from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.settings.tables.cohort import Criterion
 from fedbucket.protocol.settings.tables.regression import AUTO, source_column
+from fedbucket.table_models.proposals.defaults import ADDITIONS, choose_epsilon
+from fedbucket.table_models.proposals.prediction import DEFAULT_MODEL
 from fedbucket.ui.console.study_source import DraftSource
 from fedbucket.ui.console.typed_numbers import format_number
 

@@ -13,7 +13,6 @@ from flask import Blueprint, abort, request, url_for
 from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response
 
-from fedbucket.learners.proposals.defaults import can_mask
 from fedbucket.protocol.consortium.offers import Offer, read_offers, select_offers
 from fedbucket.protocol.consortium.records import Members, list_studies
 from fedbucket.protocol.errors import FedbucketError, RequestError, SettingsError, StoreError
@@ -28,6 +27,7 @@ from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.propose.derivation import read_final_model, read_study
 from fedbucket.studies.propose.preparation import FromDraft, PreparedStudy, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.table_models.proposals.defaults import can_mask
 from fedbucket.tables.rows.sizes import choose_declared_size
 from fedbucket.ui.console import form_choices, proposals, study_source
 from fedbucket.ui.console.mistakes import describe_mistake

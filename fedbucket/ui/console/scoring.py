@@ -21,7 +21,6 @@ from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.prediction.hidden_ranges import is_hidden
 from fedbucket.learners.prediction.input_check import InputCheck
-from fedbucket.learners.prediction.scoring import write_predictions
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import decimals_for
@@ -39,6 +38,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.client_buckets import read_client_for
 from fedbucket.reports.runs.lookup import require_newest_model
 from fedbucket.reports.runs.table_models import find_table_model, read_file_model
+from fedbucket.table_models.use.scoring import write_predictions
 from fedbucket.tables.formats.sources import Source, with_reading
 from fedbucket.tables.rows.columns import parse_block
 from fedbucket.tables.rows.parsing import read_blocks_to_score

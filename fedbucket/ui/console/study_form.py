@@ -16,18 +16,24 @@ from typing import Any
 from werkzeug.datastructures import MultiDict
 
 from fedbucket.learners.kinds import request_named
-from fedbucket.learners.proposals.defaults import ADDITIONS, MECHANISM, TARGET_SETTINGS, choose_unit, propose_privacy
-from fedbucket.learners.proposals.link_choice import derive_link
-from fedbucket.learners.proposals.options import FindModel
-from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
-from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.proposals.schema import build_table, find_column
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.settings import Category, Numeric, Table, validate
 from fedbucket.protocol.settings.current_methods import with_current_table
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.settings.tables.regression import AUTO
 from fedbucket.protocol.settings.tables.validation import Score
+from fedbucket.table_models.proposals.defaults import (
+    ADDITIONS,
+    MECHANISM,
+    TARGET_SETTINGS,
+    choose_unit,
+    propose_privacy,
+)
+from fedbucket.table_models.proposals.link_choice import derive_link
+from fedbucket.table_models.proposals.options import FindModel
+from fedbucket.table_models.proposals.prediction import DEFAULT_MODEL
+from fedbucket.table_models.proposals.request import ModelRequest, Scope
+from fedbucket.table_models.proposals.schema import build_table, find_column
 from fedbucket.tables.rows.inclusion import parse_criteria
 from fedbucket.ui.console.form_choices import (
     AS_DRAFTED,

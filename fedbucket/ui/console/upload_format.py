@@ -7,12 +7,12 @@ from typing import Any
 
 from flask import abort
 
-from fedbucket.learners.prediction.site_format import complete_declaration, list_unapplied
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.file_format import FileFormat
 from fedbucket.reports.runs.client_buckets import read_client_for
+from fedbucket.table_models.use.site_format import complete_declaration, list_unapplied
 from fedbucket.tables.detect.detection import DAY_FIRST, MONTH_FIRST, detect
 from fedbucket.tables.formats.sources import Source, with_reading
 from fedbucket.ui.console.pages import current_party, read_field

@@ -20,7 +20,7 @@ from fedbucket.client.privacy.mechanisms import Mechanism, dp_sgd, mechanism_of
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise_level import estimate_noise_level
-from fedbucket.learners.neural.privacy.convex import full_batch_steps, require_convex_loss
+from fedbucket.networks.pytorch.privacy.convex import full_batch_steps, require_convex_loss
 from fedbucket.protocol.errors import InvalidTensorFile, PrivacyError, SettingsError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 from tests.support.federations.private import DELTA, EPSILON, gaussian_epsilon, oracle_epsilon

@@ -23,7 +23,7 @@ from fedbucket.client.device import find_unverified_device
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.learners.neural import round_training
+from fedbucket.networks.pytorch import round_training
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import PrivacyError, TaskError
 from fedbucket.protocol.weights import layout

@@ -7,13 +7,13 @@ from sklearn.metrics import log_loss, r2_score, roc_auc_score
 
 from benchmarks.tables.coverage import score_evaluation, summarise_trials
 from benchmarks.tables.r2_coverage import run_evaluation_rounds
-from fedbucket.learners.evaluation.error_figures import evaluate_errors
-from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.risk_bins import RiskBins
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts, RiskSums, read_risk_counts
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.studies.audit.hostile_tables import hostile_state
+from fedbucket.table_models.evaluation.error_figures import evaluate_errors
+from fedbucket.table_models.evaluation.error_sums import ErrorSums, read_error_moments
 
 HIGH_NOISE_SD = 7.5  # four clients at ε = 1
 DEFAULT_NOISE_SD = 2.2  # four clients at ε = 4

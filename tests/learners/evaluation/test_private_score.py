@@ -5,9 +5,9 @@ import pytest
 from scipy.special import expit
 from sklearn.metrics import roc_auc_score
 
-from fedbucket.learners.tasks.score_estimates import MANY_FAILED, OUT_OF_RANGE, estimate_score
-from fedbucket.learners.tasks.score_results import read_private_score, state_score
-from fedbucket.learners.tasks.score_vectors import (
+from fedbucket.networks.tasks.score_estimates import MANY_FAILED, OUT_OF_RANGE, estimate_score
+from fedbucket.networks.tasks.score_results import read_private_score, state_score
+from fedbucket.networks.tasks.score_vectors import (
     encode_accuracy,
     encode_failure,
     encode_risks,

@@ -2,7 +2,7 @@
 
 import re
 
-from fedbucket.learners.flow_results import describe_flow
+from fedbucket.learners.results.flow_results import describe_flow
 from fedbucket.learners.results.partial import describe_missing
 from fedbucket.protocol.absences import Absences
 from tests.support.data.tables import table_settings

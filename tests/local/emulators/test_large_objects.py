@@ -13,7 +13,7 @@ from fedbucket.protocol.errors import StoreError
 from fedbucket.protocol.stores import ANY_SIZE, exists, open_store, retries
 from fedbucket.protocol.stores.gcs import connect
 from fedbucket.protocol.stores.parts import PART
-from fedbucket.tables.blocks.scratch import VARIABLE, scratch_root
+from fedbucket.scratch import VARIABLE, scratch_root
 
 CONTENT = np.random.default_rng(0).bytes(PART + 1000)
 

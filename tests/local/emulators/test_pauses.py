@@ -13,8 +13,8 @@ import emulation
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.deployment.cloud.packaging import package
-from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.networks.pytorch.first_model import initial_model
 from fedbucket.protocol import keys
 from fedbucket.protocol.stores import exists, open_store
 from tests.support.neural.task_file import task, write_data

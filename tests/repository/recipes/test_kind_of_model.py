@@ -22,8 +22,8 @@ import numpy as np
 
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.sums import FIT, SumRound
-from fedbucket.learners.sums.kind import SumKind
-from fedbucket.learners.sums.learner import FITTED_ROUNDS, SumLearner
+from fedbucket.table_models.sums.kind import SumKind
+from fedbucket.table_models.sums.learner import FITTED_ROUNDS, SumLearner
 from fedbucket.learners.results.exhibits import Axis, DotPlot, Figure, Mark
 from fedbucket.learners.results.stored_tables import ResultTable, tables_in
 from fedbucket.learners.results.study import Answer
@@ -112,8 +112,8 @@ PROPOSAL = '''"""The request for class frequencies."""
 
 from dataclasses import dataclass
 
-from fedbucket.learners.proposals.options import Option
-from fedbucket.learners.proposals.prediction import PredictionRequest
+from fedbucket.table_models.proposals.options import Option
+from fedbucket.table_models.proposals.prediction import PredictionRequest
 
 
 @dataclass(frozen=True)

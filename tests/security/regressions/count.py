@@ -8,8 +8,8 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from fedbucket.client.privacy.secret_slots import Slots
-from fedbucket.learners.neural.privacy.correct_count import count_correct
-from fedbucket.learners.neural.task import Task
+from fedbucket.networks.pytorch.privacy.correct_count import count_correct
+from fedbucket.networks.pytorch.task import Task
 from tests.security.regressions.neighbours import compare_neighbours
 
 TASK = Task(Path("task.py"), SimpleNamespace())  # type: ignore[arg-type]

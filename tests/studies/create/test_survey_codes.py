@@ -8,12 +8,12 @@ import pandas as pd
 import pyreadstat
 import pytest
 
-from fedbucket.learners.proposals.request import Scope
-from fedbucket.learners.statistics.estimates import plan_statistics_study
-from fedbucket.learners.statistics.proposal import StatisticsRequest
 from fedbucket.local.statistics import count, describe
 from fedbucket.protocol.settings import Table, read_client, read_federation, validate
 from fedbucket.reports.runs.folder import read_folder
+from fedbucket.table_models.proposals.request import Scope
+from fedbucket.table_models.statistics.estimates import plan_statistics_study
+from fedbucket.table_models.statistics.proposal import StatisticsRequest
 from fedbucket.tables.checks.fitness import assess, list_doubted_columns, require_trainable_table
 from fedbucket.tables.dictionaries.comparison import compare_with_study
 from fedbucket.tables.dictionaries.reading import read_dictionary

@@ -4,12 +4,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.protocol.consortium.records import Members
 from fedbucket.protocol.privacy.absence_cost import describe_absence_cost
 from fedbucket.protocol.settings import read_toml
 from fedbucket.studies.approve.review_summary import LEAVES, summarize_study
 from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study, plan_next_study
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest
 from fedbucket.ui.console.study_source import from_study
 from tests.support.federations.connected import run_successfully
 from tests.support.studies.consortium import ID, NAME, Consortium

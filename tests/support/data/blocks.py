@@ -5,11 +5,11 @@ import pandas as pd
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.model_file import model_file
 from fedbucket.protocol.settings import Agreement, ClientSettings, validate
 from fedbucket.protocol.sums import SUM
-from fedbucket.tables.blocks.scratch import VARIABLE, scratch_root
+from fedbucket.scratch import VARIABLE, scratch_root
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.formats import limits
 
 BLOCK_ROWS = 300

@@ -2,9 +2,9 @@
 
 import pandas as pd
 
-from fedbucket.learners.proposals.request import Scope
 from fedbucket.studies.propose.preparation import FromFiles, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.table_models.proposals.request import Scope
 
 
 def write_columns(path, columns):

@@ -7,10 +7,6 @@ import numpy as np
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.masking.private_key import public_line
-from fedbucket.learners.additive.learner import AdditiveLearner
-from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
-from fedbucket.learners.sums.table_sums import TableSums
 from fedbucket.protocol import keys
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.public import newest_model
@@ -18,6 +14,10 @@ from fedbucket.protocol.settings import FederationSettings, Table, validate
 from fedbucket.protocol.stores import ANY_SIZE
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.start import first_model
+from fedbucket.table_models.additive.learner import AdditiveLearner
+from fedbucket.table_models.additive.model import AdditiveModel
+from fedbucket.table_models.sums.learner import StudyParameters, run_in_memory
+from fedbucket.table_models.sums.table_sums import TableSums
 from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.federations.federation import Federation
 from tests.support.federations.masked import key_of

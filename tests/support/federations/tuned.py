@@ -6,8 +6,8 @@ from functools import partial
 import numpy as np
 
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.deployment.connect.gradients import take_step
-from fedbucket.learners.tasks.fit_warnings import list_fit_warnings
+from fedbucket.api.connect.gradients import take_step
+from fedbucket.networks.tasks.fit_warnings import list_fit_warnings
 from fedbucket.protocol import keys
 from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import Federation

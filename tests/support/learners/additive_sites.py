@@ -2,10 +2,10 @@
 
 import numpy as np
 
-from fedbucket.learners.additive.kind import AdditiveKind
-from fedbucket.learners.sums.learner import StudyParameters, Total
-from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.table_models.additive.kind import AdditiveKind
+from fedbucket.table_models.sums.learner import StudyParameters, Total
+from fedbucket.table_models.sums.plans import learner_for
 from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, columns_of, table_of
 

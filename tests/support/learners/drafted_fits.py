@@ -3,8 +3,8 @@
 import numpy as np
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.sums.learner import Total
+from fedbucket.table_models.regression.estimates import estimate
+from fedbucket.table_models.sums.learner import Total
 from fedbucket.tables.rows.columns import Split, read_split
 
 

@@ -2,10 +2,10 @@
 
 import numpy as np
 
-from fedbucket.learners.sums.learner import StudyParameters
-from fedbucket.learners.trees.learner import TreesLearner
-from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.protocol.sums import Total
+from fedbucket.table_models.sums.learner import StudyParameters
+from fedbucket.table_models.trees.learner import TreesLearner
+from fedbucket.table_models.trees.model import BoostedTrees
 from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, columns_of, table_of
 

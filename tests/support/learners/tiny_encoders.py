@@ -9,9 +9,9 @@ import transformers
 from PIL import Image
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from fedbucket.learners.encoder.cache import EmbeddingCache
-from fedbucket.learners.encoder.embedder import Embedder
-from fedbucket.learners.encoder.files import pin_encoder
+from fedbucket.table_models.encoder.cache import EmbeddingCache
+from fedbucket.table_models.encoder.embedder import Embedder
+from fedbucket.table_models.encoder.files import pin_encoder
 
 WORDS = {"no": ("calm", "stable", "routine", "fine"), "yes": ("bleeding", "collapse", "acute", "fever")}
 COLOURS = {"blue": (30, 30, 220), "green": (30, 220, 30), "red": (220, 30, 30)}

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT, Slots, count_slots
-from fedbucket.learners.neural.per_example import float32_sum
-from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, ClippedSum
-from fedbucket.learners.neural.per_example.layer_hooks import Loss
+from fedbucket.networks.pytorch.per_example import float32_sum
+from fedbucket.networks.pytorch.per_example.clipped_sum import ClippedGradients, ClippedSum
+from fedbucket.networks.pytorch.per_example.layer_hooks import Loss
 from fedbucket.protocol.errors import TrainingPaused
 
 

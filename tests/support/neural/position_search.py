@@ -19,8 +19,8 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 from fedbucket.client.privacy.secret_slots import Slots, count_slots, random_slots
-from fedbucket.learners.neural.privacy.correct_count import count_correct
-from fedbucket.learners.neural.task import Task
+from fedbucket.networks.pytorch.privacy.correct_count import count_correct
+from fedbucket.networks.pytorch.task import Task
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, slots_without_row, use_float32_sums
 from tests.support.neural.position_models import BODIES
 from tests.support.neural.uneven import uneven_rounding

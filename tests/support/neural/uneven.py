@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from fedbucket.client.privacy.secret_slots import Slots
-from fedbucket.learners.neural.per_example import clipped_sum
-from fedbucket.learners.neural.per_example.slots import fill_slots
-from fedbucket.learners.neural.privacy import correct_count
+from fedbucket.networks.pytorch.per_example import clipped_sum
+from fedbucket.networks.pytorch.per_example.slots import fill_slots
+from fedbucket.networks.pytorch.privacy import correct_count
 
 
 @contextmanager

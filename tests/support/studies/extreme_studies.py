@@ -5,12 +5,12 @@ import csv
 from hypothesis import strategies as st
 
 from fedbucket.learners.kinds import KINDS, kind_named
-from fedbucket.learners.sums.kind import SumKind
 from fedbucket.protocol.settings.tables.models import MODELS
+from fedbucket.table_models.sums.kind import SumKind
 from tests.support.data.tables import NUMERIC, PRIVACY, schema
 
 PRIVATE_SUM_MODELS = [name for name in KINDS if issubclass(kind_named(name), SumKind) and MODELS[name].has_privacy]
-PRIVATE_SUM_MODELS.remove("encoder")  # its rows are images or texts: see tests/learners/encoder
+PRIVATE_SUM_MODELS.remove("encoder")  # its rows are images or texts: see tests/table_models/encoder
 WARD = {"kind": "category", "levels": ["a", "b", "rare"]}
 HEADER = ["age", "days", "seen", "ward", "id", "y"]
 # Thirty unremarkable rows with the columns of HEADER, two per person.

@@ -17,8 +17,8 @@ import pytest
 
 from fedbucket.protocol.errors import BlockLost, LimitExceeded, ScratchError, TaskError
 from fedbucket.protocol.settings import FileFormat
+from fedbucket.scratch import Lease, delete_abandoned
 from fedbucket.tables.blocks import partitions
-from fedbucket.tables.blocks.scratch import Lease, delete_abandoned
 from fedbucket.tables.blocks.table import BlockRows, MemoryRows, open_rows
 from fedbucket.tables.formats import limits
 from fedbucket.tables.formats.sources import Source
@@ -142,7 +142,7 @@ def test_only_abandoned_folders_are_deleted(root):
     kept.release()
     script = (
         "import os, pathlib, signal, sys\n"
-        "from fedbucket.tables.blocks.scratch import Lease\n"
+        "from fedbucket.scratch import Lease\n"
         "lease = Lease(pathlib.Path(sys.argv[1]), 'killed')\n"
         "lease.keep()\n"
         "(lease.path / 'rows').touch()\n"

@@ -4,9 +4,9 @@ from datetime import date
 
 import pytest
 
-from fedbucket.learners.prediction.site_format import complete_declaration
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.settings import FileFormat, Table, validate
+from fedbucket.table_models.use.site_format import complete_declaration
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.formats.sources import Source

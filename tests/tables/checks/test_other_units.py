@@ -5,12 +5,12 @@ import json
 import numpy as np
 import pytest
 
-from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.local.run import run_federation
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.studies.propose.disclosure import list_public_facts
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest
 from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.formats.sources import Source
 from tests.support.data.site_tables import draft_study, join_notices, write_columns

@@ -10,7 +10,7 @@ import pytest
 
 import fedbucket
 from fedbucket.learners.built_in import task_file
-from fedbucket.learners.neural.task import load_task
+from fedbucket.networks.pytorch.task import load_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Table, read_federation, validate
 from fedbucket.tables.rows.encoding import Rows, encoded_width, parse_level_indices, read_rows, select_held_out

@@ -10,14 +10,14 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.plans import learner_of
-from fedbucket.learners.sums.table_sums import TableSums
 from fedbucket.protocol.errors import SettingsError, TaskError
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.settings import ClientSettings, validate
 from fedbucket.protocol.sums import SUM
 from fedbucket.studies.check.table_check import check_table, describe_findings
 from fedbucket.studies.propose.start import first_model
+from fedbucket.table_models.sums.plans import learner_of
+from fedbucket.table_models.sums.table_sums import TableSums
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import parse_block, read_split
 from fedbucket.tables.rows.encoding import read_rows

@@ -13,13 +13,13 @@ import pyreadstat
 import pytest
 
 from fedbucket.learners.prediction.frames import frame_blocks
-from fedbucket.learners.proposals.prediction import PredictionRequest
-from fedbucket.learners.proposals.request import Scope
-from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import FileFormat, Numeric
 from fedbucket.studies.create.trial import draft_trial
+from fedbucket.table_models.proposals.prediction import PredictionRequest
+from fedbucket.table_models.proposals.request import Scope
+from fedbucket.table_models.regression.design import Design
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest
 from fedbucket.tables.checks.checking import check
 from fedbucket.tables.detect.numeric_dates import describe_numeric_dates
 from fedbucket.tables.formats.raw import TypedCells

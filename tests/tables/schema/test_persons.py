@@ -10,12 +10,12 @@ from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.ledger.round_account import spending_of
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.errors import LedgerError, SettingsError, TaskError
 from fedbucket.protocol.settings import Budget, read_client, read_federation
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state
 from fedbucket.studies.create.trial import federation_from
+from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.columns import Columns, person_weights, read_split
 from fedbucket.tables.schema.proposal import propose
 from tests.support.data.tables import PATIENTS, PRIVACY, fit, patients, schema, table_of, table_settings

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from fedbucket import scratch
 from fedbucket.client import data
 from fedbucket.files import replacing
 from fedbucket.protocol import system
 from fedbucket.protocol.stores import open_store
-from fedbucket.tables.blocks import scratch
 from tests.support.patience import WAIT_TIMEOUT
 from tests.support.studies.member_folders import run
 

@@ -91,7 +91,7 @@ def test_try_now_retries_at_once(folders, alder, table_path, monkeypatch):
         raise TaskError("the disk is full")
 
     with monkeypatch.context() as broken:
-        broken.setattr("fedbucket.learners.sums.table_sums.TableSums.__call__", fail)
+        broken.setattr("fedbucket.table_models.sums.table_sums.TableSums.__call__", fail)
 
         def between_polls(poll_index, _):
             answered.append(has_answered(folders))

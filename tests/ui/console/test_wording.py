@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedbucket.learners.additive.kind import NOISED_SITE_DISCLOSURE
+from fedbucket.table_models.additive.kind import NOISED_SITE_DISCLOSURE
 from fedbucket.ui.console.pages import mark_code, name_controls
 
 

@@ -44,7 +44,7 @@ from fedbucket.local.emulators.stores.gcs_requests import (
 )
 from fedbucket.loopback import FOREIGN_REQUEST, LoopbackServer, is_local_request
 from fedbucket.protocol.errors import ScratchError
-from fedbucket.tables.blocks.scratch import explaining_disk_errors, scratch_root, temporary_folder
+from fedbucket.scratch import explaining_disk_errors, scratch_root, temporary_folder
 
 PAGE = 1000  # the most objects per page of a listing, as in Cloud Storage
 _LISTING = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o")

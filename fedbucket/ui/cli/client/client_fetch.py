@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from fedbucket.deployment.connect.connection import Connection
-from fedbucket.deployment.connect.files import fetch_to_file
+from fedbucket.api.connect.connection import Connection
+from fedbucket.api.connect.files import fetch_to_file
 from fedbucket.protocol.endings import PAUSED
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.ui.cli.naming import STUDY

@@ -19,7 +19,7 @@ from fedbucket.protocol.errors import FedbucketError, SettingsError, TrainingPau
 from fedbucket.protocol.settings import client_from_environment
 from fedbucket.protocol.triggers import logs
 from fedbucket.protocol.triggers.dispatch import Side, on_timer
-from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
+from fedbucket.scratch import scratch_root, temporary_folder
 from fedbucket.ui.cli.signals import ENDING_SIGNALS, handle_signal
 from fedbucket.ui.cli.terminal import EXIT_INTERRUPTED, plain_errors, watch_for_shutdown
 

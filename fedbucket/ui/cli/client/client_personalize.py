@@ -11,8 +11,8 @@ import click
 from fedbucket.client import consent
 from fedbucket.client.holdout_key import derive_holdout_key
 from fedbucket.client.started_reading import with_exact_reading, with_reading_version, with_started_reading
+from fedbucket.comparisons.personalization.personalized import NOT_COVERED
 from fedbucket.files import private_scratch
-from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.results.comparison import BEST_ALONE
 from fedbucket.learners.results.personalization import judge_personalization, tabulate_personalization
 from fedbucket.learners.results.scores import gains

@@ -37,7 +37,7 @@ from fedbucket.protocol.errors import FedbucketError, SettingsError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
 from fedbucket.protocol.settings.external import EXTERNAL
 from fedbucket.protocol.visible import escape_invisible
-from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
+from fedbucket.scratch import scratch_root, temporary_folder
 from fedbucket.ui.cli.client.client_evaluate import evaluate, format_evaluation
 from fedbucket.ui.cli.operate.console import PORT, serve_in_child_process
 from fedbucket.ui.cli.polling import EVERY

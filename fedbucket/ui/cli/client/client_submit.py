@@ -4,8 +4,8 @@ from pathlib import Path
 
 import click
 
-from fedbucket.deployment.connect.connection import Connection
-from fedbucket.deployment.connect.files import submit_file
+from fedbucket.api.connect.connection import Connection
+from fedbucket.api.connect.files import submit_file
 from fedbucket.ui.cli.naming import STUDY
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-from fedbucket.learners.prediction.site_format import find_client_file, list_unapplied
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
@@ -30,6 +29,7 @@ from fedbucket.reports.runs.export_files import (
 )
 from fedbucket.reports.runs.lookup import is_bucket, model_file, read_recorded_run, run_path
 from fedbucket.reports.runs.table_models import find_table_model
+from fedbucket.table_models.use.site_format import find_client_file, list_unapplied
 from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, TASK, plain_errors
 
@@ -161,7 +161,7 @@ def _export_peft(run: str, federation: str | None, out: str | None, task_path: P
 
 def _export_onnx(run: str, federation: str | None, out: str | None, client: Path | None) -> Path:
     """Write the model as an ONNX graph, describe its inputs on standard error, and return its path."""
-    from fedbucket.learners.prediction.onnx_export import describe_inputs, oldest_runtime, to_onnx  # imports onnx
+    from fedbucket.table_models.use.onnx_export import describe_inputs, oldest_runtime, to_onnx  # imports onnx
 
     model = _find_fitted_model(run, federation, out, ".onnx")
     client_file = find_client_file(run, client)  # --client, or else RUN if that is a client.toml

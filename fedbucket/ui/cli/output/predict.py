@@ -9,12 +9,9 @@ from pathlib import Path
 import click
 
 from fedbucket.client.data import client_source, data_source
+from fedbucket.comparisons.personalization.personalized import NOT_COVERED
 from fedbucket.files import private_scratch, replacing, require_replaceable
-from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.prediction.input_check import InputCheck
-from fedbucket.learners.prediction.output_file import earlier_predictions, require_csv_name
-from fedbucket.learners.prediction.scoring import write_predictions
-from fedbucket.learners.prediction.site_format import Completion, complete_declaration, find_client_file, list_unapplied
 from fedbucket.learners.prediction.table_model import AVERAGE_SITE_CODES, TableModel
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError
 from fedbucket.protocol.notices import Notice
@@ -23,6 +20,9 @@ from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import read_client_for
 from fedbucket.reports.runs.table_models import find_table_model
+from fedbucket.table_models.use.output_file import earlier_predictions, require_csv_name
+from fedbucket.table_models.use.scoring import write_predictions
+from fedbucket.table_models.use.site_format import Completion, complete_declaration, find_client_file, list_unapplied
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source, with_reading

@@ -19,7 +19,6 @@ from fedbucket.extras import require_extra
 from fedbucket.files import private_scratch, replacing
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.scale import judge_size
 from fedbucket.protocol.errors import FedbucketError, SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import NOT_NOISED
@@ -38,6 +37,7 @@ from fedbucket.studies.check.agreed_settings import find_agreed_settings, find_t
 from fedbucket.studies.check.own_labels import compare_own_labels
 from fedbucket.studies.check.preflight import run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_findings, describe_verdict
+from fedbucket.table_models.sums.scale import judge_size
 from fedbucket.tables.checks.fitness import assess, list_implausible
 from fedbucket.tables.detect.file_section import format_declaration, place_headings, update_declaration
 from fedbucket.tables.detect.file_summary import summarise_files

@@ -8,9 +8,6 @@ from typing import Any
 import click
 
 from fedbucket.extras import advising_extra
-from fedbucket.learners.proposals.defaults import LARGEST_EPSILON
-from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
-from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol.file_names import is_system_file
 from fedbucket.protocol.settings import FileFormat
 from fedbucket.protocol.settings.tables.models import SUM_MODELS, VALIDATION_EPSILON
@@ -25,6 +22,9 @@ from fedbucket.studies.create.trial_sites import OneTable, SiteData
 from fedbucket.studies.members.shared_tables import open_dictionary
 from fedbucket.studies.propose.preparation import FromDictionary, FromFiles, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.table_models.proposals.defaults import LARGEST_EPSILON
+from fedbucket.table_models.proposals.prediction import DEFAULT_MODEL
+from fedbucket.table_models.proposals.request import Scope
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source
 from fedbucket.ui.cli.brief import echo_lines

@@ -3,10 +3,9 @@
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from fedbucket.learners.proposals.request import ModelRequest
-from fedbucket.learners.tasks.few_steps import warn_of_few_steps
-from fedbucket.learners.tasks.mean_notices import describe_uploads
-from fedbucket.learners.tasks.score_results import summarise_scoring
+from fedbucket.networks.tasks.few_steps import warn_of_few_steps
+from fedbucket.networks.tasks.mean_notices import describe_uploads
+from fedbucket.networks.tasks.score_results import summarise_scoring
 from fedbucket.protocol.masking.cost import warn_of_many_masked_sites
 from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.privacy.absence_cost import warn_of_exposing_absence
@@ -23,6 +22,7 @@ from fedbucket.studies.propose.trial_text import (
     list_fields,
     list_left_out,
 )
+from fedbucket.table_models.proposals.request import ModelRequest
 from fedbucket.ui.cli.brief import (
     format_command,
     format_list,

@@ -10,7 +10,6 @@ from typing import Any
 import click
 
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import Origin
 from fedbucket.protocol.errors import RequestError
@@ -29,6 +28,7 @@ from fedbucket.studies.propose.initial_weights import (
 )
 from fedbucket.studies.propose.preparation import FromDraft, FromSettings, FromStudy, PreparedStudy, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.table_models.proposals.request import Scope
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.ui.cli.brief import echo_lines, format_list, format_notices
 from fedbucket.ui.cli.changes import parse_change

@@ -12,13 +12,13 @@ from scipy.stats import norm
 from fedbucket.client import consent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.without_dp import record_without_dp
-from fedbucket.learners.statistics.estimates import apply_private_ranges, plan_statistics_study, read_histograms
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import read_client, read_federation
 from fedbucket.protocol.stores import open_store
+from fedbucket.table_models.statistics.estimates import apply_private_ranges, plan_statistics_study, read_histograms
 from fedbucket.tables.rows.encoding import read_rows
 from fedbucket.ui.cli import main
 from tests.support.data.tables import TableFederation, table_settings

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.learners.arrays.detection import is_array_task
+from fedbucket.learners.task_detection import is_array_task
 from tests.support.reports.recorded_runs import command_output
 
 PROJECT = """

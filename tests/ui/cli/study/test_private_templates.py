@@ -10,11 +10,11 @@ from click.testing import CliRunner
 
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.client.privacy.step_noise import find_step_noise
-from fedbucket.learners.neural.baselines.convergence import baseline_training_settings
-from fedbucket.learners.neural.privacy.gradient_norms import measure_gradient_norms
-from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd
-from fedbucket.learners.neural.task import load_task
+from fedbucket.comparisons.baselines.networks.convergence import baseline_training_settings
 from fedbucket.local.tuning import is_near_constant
+from fedbucket.networks.pytorch.privacy.gradient_norms import measure_gradient_norms
+from fedbucket.networks.pytorch.privacy.private_steps import DpSgd, dp_sgd
+from fedbucket.networks.pytorch.task import load_task
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import read_federation
 from fedbucket.reports.runs.folder import read_folder

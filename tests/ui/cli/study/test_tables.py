@@ -14,11 +14,11 @@ import pytest
 
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.learners.statistics.estimates import apply_private_ranges, plan_statistics_study
-from fedbucket.learners.sums.learner import run_in_memory
 from fedbucket.protocol.settings import read_federation
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lock import lock_run
+from fedbucket.table_models.statistics.estimates import apply_private_ranges, plan_statistics_study
+from fedbucket.table_models.sums.learner import run_in_memory
 from fedbucket.tables.rows.columns import Split, read_split
 from tests.support.ui import loan_tables
 from tests.support.ui.loan_tables import RunCli, write
@@ -428,7 +428,7 @@ def test_unknown_levels_fail_the_check(run_cli: RunCli) -> None:
 
 def test_check_detects_dependence_between_rows(run_cli: RunCli) -> None:
     run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, seed=1))
-    task = Path(__file__).parents[4] / "fedbucket/learners/neural/table_task.py"
+    task = Path(__file__).parents[4] / "fedbucket/networks/pytorch/on_tables/table_task.py"
     centring_task = task.read_text().replace(
         "rows.inputs[in_split])", "rows.inputs[in_split] - rows.inputs.mean(axis=0))"
     )

@@ -1,0 +1,1 @@
+"""The Python API. `fedbucket/__init__.py` gives its public names."""

@@ -1,0 +1,1 @@
+"""Table models as estimators and scorers of scikit-learn."""

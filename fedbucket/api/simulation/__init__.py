@@ -1,0 +1,1 @@
+"""`fedbucket.simulate`: rehearse a script's study in one process."""

@@ -1,0 +1,1 @@
+"""Baselines, personalised models and rehearsals: work with models outside a study's rounds. Nothing is uploaded."""

@@ -1,0 +1,1 @@
+"""Adapt a federated model to one site's rows."""

@@ -1,0 +1,119 @@
+"""Recognise a regression whose outputs are in its targets' units, and compute its r² and mean absolute error."""
+
+import warnings
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from fedbucket.networks.pytorch.metrics.omissions import record_omission
+from fedbucket.networks.pytorch.metrics.risks import find_scores, with_scores
+from fedbucket.networks.pytorch.task import Task
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.records import Metrics
+
+_MAX_SEPARATE_TARGETS = 8  # more columns are taken for one quantity, such as pixels, of which some hardly vary
+_MAX_COLUMNS = 4096  # more are pooled, to save memory
+_ROUNDING = 1e-6  # of a loss, relative to another
+_CONSTANT = 1e-24  # a constant column's variance, relative to its squared mean, is smaller
+
+
+class ErrorSums(NamedTuple):
+    """A batch's sums, each with one value per column of the targets.
+
+    Attributes:
+        variation: the squared deviations from the batch's own mean.
+        amounts: the number of targets that are neither 0 nor 1.
+    """
+
+    rows: Tensor
+    targets: Tensor
+    variation: Tensor
+    squared_errors: Tensor
+    absolute_errors: Tensor
+    amounts: Tensor
+
+
+def find_regressed(task: Task, output: Any, targets: Any) -> Tensor | None:
+    """Return a mask of the outputs that the loss compares with their targets; None unless both have the same units.
+
+    Such a loss is 0 for the targets themselves, but not if they are shifted or doubled. It may ignore padding.
+    """
+    scores = find_scores(output)
+    if not isinstance(scores, Tensor) or not isinstance(targets, Tensor) or not scores.is_floating_point():
+        return None
+    if not scores.ndim or scores.squeeze().shape != targets.squeeze().shape:
+        return None
+    perfect = targets.reshape(scores.shape).to(torch.promote_types(scores.dtype, targets.dtype)).nan_to_num()
+    size = float(perfect.abs().mean()) or 1.0
+    shifted = (perfect + size).detach().requires_grad_()
+    try:
+        with torch.enable_grad(), warnings.catch_warnings(action="ignore"):
+            if task.loss(with_scores(output, perfect), targets) != 0:
+                return None
+            doubled_loss = task.loss(with_scores(output, 2 * perfect), targets)
+            shifted_loss = task.loss(with_scores(output, shifted), targets)
+            (slopes,) = torch.autograd.grad(shifted_loss, shifted)
+    except (TaskError, RuntimeError) as error:  # a loss need not accept these values
+        if ((perfect != 0) & (perfect != 1)).any():  # outcomes would get neither
+            record_omission("r2 and mae", error)
+        return None
+
+    is_compared = slopes.nan_to_num() != 0
+    ignores_scale = doubled_loss == 0 and perfect[is_compared].any()
+    ignores_level = not shifted_loss >= _ROUNDING * doubled_loss
+    ignores_more_than_padding = len(torch.unique(perfect[~is_compared])) > 1
+    if ignores_scale or ignores_level or ignores_more_than_padding:
+        return None
+    return is_compared
+
+
+def sum_errors(task: Task, output: Any, targets: Any) -> ErrorSums | None:
+    """Return a batch's sums; None unless `find_regressed` recognises it."""
+    mask = find_regressed(task, output, targets)
+    if mask is None:
+        return None
+    columns = mask[0].numel() if mask[0].numel() <= _MAX_COLUMNS else 1
+    is_compared = mask.cpu().reshape(-1, columns)
+    values = targets.cpu().double().reshape(-1, columns)
+    errors = find_scores(output).cpu().double().reshape(-1, columns) - values
+
+    def total(terms: Tensor) -> Tensor:
+        return terms.where(is_compared, 0).sum(dim=0)
+
+    rows = is_compared.sum(dim=0)
+    means = total(values) / rows.clamp(min=1)
+    return ErrorSums(
+        rows=rows,
+        targets=total(values),
+        variation=total((values - means).square()),
+        squared_errors=total(errors.square()),
+        absolute_errors=total(errors.abs()),
+        amounts=total((values != 0) & (values != 1)),
+    )
+
+
+def measure_errors(batches: Sequence[ErrorSums]) -> Metrics:
+    """Return "mae" and, if the targets vary, "r2". Targets that are all 0 or 1 are outcomes, and get neither."""
+    widths = {len(batch.rows) for batch in batches}
+    columns = widths.pop() if len(widths) == 1 else 1  # sequences of several lengths are pooled
+    sums = ErrorSums(*(torch.cat(field).reshape(-1, columns) for field in zip(*batches, strict=True)))
+    if not sums.amounts.any():
+        return {}
+    measures = {"mae": float(sums.absolute_errors.sum() / sums.rows.sum())}
+
+    rows = sums.rows.sum(dim=0)
+    means = sums.targets.sum(dim=0) / rows.clamp(min=1)
+    batch_means = sums.targets / sums.rows.clamp(min=1)
+    variation = (sums.variation + sums.rows * (batch_means - means).square()).sum(dim=0)
+    squared_errors = sums.squared_errors.sum(dim=0)
+    varies = variation > _CONSTANT * rows * means.square()
+    if not varies.any():
+        return measures
+    if columns <= _MAX_SEPARATE_TARGETS:
+        unexplained = (squared_errors / variation)[varies].mean()
+    else:
+        unexplained = squared_errors.sum() / variation.sum()
+    r2 = 1 - float(unexplained)
+    return {"r2": 0.0 if abs(r2) < _ROUNDING else r2, **measures}  # the mean's r² is 0 but for rounding

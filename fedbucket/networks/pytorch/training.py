@@ -1,0 +1,255 @@
+"""The built-in trainer: mini-batch gradient descent without per-example clipping."""
+
+import hashlib
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+import torch
+from torch.nn import Module
+from torch.utils.data import BatchSampler, DataLoader, Dataset, RandomSampler, TensorDataset
+
+from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
+from fedbucket.client.privacy.noise import NoiseSource
+from fedbucket.networks.pytorch.accumulation import accumulate_gradient, densify_gradients, use_precision
+from fedbucket.networks.pytorch.data.collation import compute_loss, load_batches, tensors_of_task
+from fedbucket.networks.pytorch.fixed_statistics import PYTORCH_STATISTICS, StatisticsPlan
+from fedbucket.networks.pytorch.generators import TWISTER_WORDS, seed_numpy_and_python
+from fedbucket.networks.pytorch.optimizer import LocalOptimizer, SharedAxes
+from fedbucket.networks.pytorch.per_example.supported_layers import start_training
+from fedbucket.networks.pytorch.snapshots import resume, snapshot, tensors_of
+from fedbucket.networks.pytorch.task import Task, seed_torch
+from fedbucket.networks.pytorch.torch_internals import is_batch_norm
+from fedbucket.protocol.settings import TrainSettings
+
+
+def fit(
+    task: Task,
+    module: Module,
+    dataset: Dataset[Any],
+    settings: TrainSettings,
+    seed: int,
+    epochs: int,
+    device: str,
+    checkpointer: Checkpointer = NO_CHECKPOINTS,
+    private: bool = False,
+    rate_factors: Sequence[float | torch.Tensor] | None = None,
+    damping: float = 0.0,
+    undecayed: Sequence[int] = (),
+    exact_weights: dict[str, torch.Tensor] | None = None,
+    shared: SharedAxes | None = None,
+    denominators: dict[str, torch.Tensor] | None = None,
+    steps: int | None = None,
+    statistics: StatisticsPlan = PYTORCH_STATISTICS,
+    centred: Collection[int] = (),
+) -> list[float]:
+    """Train `module` in place by mini-batch gradient descent; return the mean loss of each epoch.
+
+    With proximal_mu > 0, μ/2·‖w − w₀‖² is added to the loss, where w₀ are the weights before this training (FedProx,
+    Li et al. 2020).
+
+    Args:
+        seed: fixes the order of the examples and whatever randomness the model has.
+        device: where to compute; `module` is moved there.
+        checkpointer: stores the checkpoints. Resumed training gives bit-identical weights, and does not reload finished
+            batches.
+        private: whether the study uses differential privacy. If so, frozen batch normalisation keeps its statistics.
+        rate_factors, damping, undecayed, shared, centred: as in `LocalOptimizer`, for `module.parameters()`.
+        exact_weights: receives each parameter after training, in float32 if the module rounds it to 16 bits.
+        denominators: with Adam or AdamW, receives each trained parameter's `LocalOptimizer.find_denominator`.
+        steps: the number of steps to take instead of `epochs` whole epochs. The last epoch may then end early.
+        statistics: how batch normalisation treats its statistics, and the warm-up that this needs.
+
+    Raises:
+        TaskError: the task's model, data or loss failed.
+        TrainingPaused, RoundClosed: from `checkpointer`.
+    """
+    seed_torch(seed)
+    _set_modes(module.to(device), private, statistics.fixed_layers)
+    initial_weights = []
+    if settings.proximal_mu:
+        initial_weights = [parameter.detach().clone() for parameter in _list_trained(module)]
+    optimizer = LocalOptimizer(
+        module.parameters(),
+        settings.optimizer,
+        settings.learning_rate,
+        settings.momentum,
+        settings.weight_decay,
+        rate_factors,
+        damping,
+        undecayed,
+        shared=shared,
+        centred=centred,
+    )
+
+    tensors = tensors_of_task(task, dataset)  # all inputs and targets, if they are two plain tensors in memory
+    if tensors is not None:
+        dataset = TensorDataset(*tensors)  # otherwise a Subset would be copied again in every epoch
+    batching = _plan_batches(module, len(cast(Sized, dataset)), settings.batch_size)
+    if steps is None:
+        steps = epochs * batching.steps_per_epoch
+    rows_by_epoch = batching.count_rows_by_epoch(steps)
+
+    shuffle_generator = torch.Generator().manual_seed(seed)
+    # If there is a checkpoint, this restores the module's weights and the optimizer in place.
+    progress = resume(checkpointer, tensors_of(module), optimizer)
+    taken = progress.get("steps", 0)
+    loss_sums = progress.get("totals", [0.0] * len(rows_by_epoch))
+    warmup_steps = min(statistics.warmup_steps, steps - 1)  # the last step has the full rate
+    with task.blamed("training"):  # turns an error in the task's code into a TaskError
+        for epoch in range(len(rows_by_epoch)):
+            # After resuming, skip the batches of this epoch that the checkpoint already includes. Even a finished
+            # epoch is shuffled again, so that the generator reaches the same state as without the interruption.
+            finished_batches = max(0, taken - epoch * batching.steps_per_epoch)
+            sampler = _ResumedSampler(dataset, batching.size, shuffle_generator, finished_batches, batching.drop_last)
+            batches = _differentiate_batches(task, module, dataset, sampler, settings, initial_weights, device)
+            for mean_loss, row_count in islice(batches, steps - taken):
+                densify_gradients(module, settings)
+                if settings.gradient_clip is not None:
+                    torch.nn.utils.clip_grad_norm_(module.parameters(), settings.gradient_clip)
+                optimizer.step(rate_share=min(1.0, (taken + 1) / (warmup_steps + 1)))
+                optimizer.zero_grad()  # frees the gradients before a checkpoint, and after the last step
+                taken += 1
+                loss_sums[epoch] += mean_loss * row_count
+                checkpointer.step_done(partial(_checkpoint, module, optimizer, {"steps": taken, "totals": loss_sums}))
+    if exact_weights is not None:
+        for name, parameter in module.named_parameters(remove_duplicate=False):
+            exact_weights[name] = optimizer.masters.find_exact(parameter)
+    if denominators is not None:
+        denominators.update(_name_denominators(module, optimizer))
+    return [total / rows for total, rows in zip(loss_sums, rows_by_epoch, strict=True)]
+
+
+class _Batching(NamedTuple):
+    """How an epoch is divided: the batches' size, whether the last batch is dropped, and the rows that remain."""
+
+    size: int
+    drop_last: bool
+    rows_per_epoch: int
+
+    @property
+    def steps_per_epoch(self) -> int:
+        return math.ceil(self.rows_per_epoch / self.size)
+
+    def count_rows_by_epoch(self, steps: int) -> list[int]:
+        """Return the rows of each epoch in this many steps. The last epoch may be partial."""
+        whole_epochs, further_steps = divmod(steps, self.steps_per_epoch)
+        rows = [self.rows_per_epoch] * whole_epochs
+        if further_steps:
+            rows.append(further_steps * self.size)
+        return rows
+
+
+def _plan_batches(module: Module, examples: int, batch_size: int | None) -> _Batching:
+    size = batch_size or examples
+    # Batch normalisation cannot handle a batch of one example, so such a last batch is dropped.
+    ends_with_single_row = 1 < size < examples and examples % size == 1
+    drop_last = ends_with_single_row and _normalises_batches(module)
+    return _Batching(size, drop_last, rows_per_epoch=examples - 1 if drop_last else examples)
+
+
+def _set_modes(module: Module, private: bool, fixed_layers: Iterable[Module]) -> None:
+    start_training(module, private)
+    for layer in fixed_layers:
+        layer.training = False  # `eval()` would also turn off a dropout layer inside it
+
+
+def _name_denominators(module: Module, optimizer: LocalOptimizer) -> dict[str, torch.Tensor]:
+    """Return the denominator of each trained parameter, under all its names."""
+    by_parameter = {parameter: optimizer.find_denominator(index) for index, parameter in enumerate(module.parameters())}
+    named = module.named_parameters(remove_duplicate=False)
+    return {name: by_parameter[parameter] for name, parameter in named if parameter.requires_grad}
+
+
+def _normalises_batches(module: Module) -> bool:
+    return any(is_batch_norm(layer) and layer.training for layer in module.modules())
+
+
+def _checkpoint(module: Module, optimizer: LocalOptimizer, progress: Mapping[str, Any]) -> Checkpoint:
+    return snapshot(tensors_of(module), optimizer, progress)
+
+
+def digest(tensors: Iterable[torch.Tensor]) -> str:
+    """Return the hexadecimal SHA-256 of the contents of all `tensors`. Their shapes are not hashed."""
+    sha256 = hashlib.sha256()
+    for tensor in tensors:
+        sha256.update(tensor.cpu().contiguous().view(torch.uint8).numpy().data)
+    return sha256.hexdigest()
+
+
+def seed_secretly(uniforms: NoiseSource) -> None:
+    """Seed the random generators of torch, NumPy and Python so that nobody can guess their states.
+
+    torch's CPU generator uses only 32 bits of a seed, few enough for an attacker to try every seed. This function
+    therefore sets the whole state of that Mersenne Twister, which has 624 words.
+    """
+    # A uniform float64 has 53 random bits, and a GPU's generator uses all of them.
+    gpu_seed = int(uniforms(1)[0] * 2.0**53)
+    seed_torch(gpu_seed)
+    state = torch.get_rng_state().view(torch.int64)
+    words = uniforms(len(state[TWISTER_WORDS])) * 2.0**32  # each word has 32 bits
+    state[TWISTER_WORDS] = torch.from_numpy(words.astype(np.int64))
+    torch.set_rng_state(state.view(torch.uint8))
+    seed_numpy_and_python(hashlib.sha256(state.numpy().data).digest())  # a task may have seeded them publicly
+
+
+class _ResumedSampler(BatchSampler):
+    """Yields an epoch's batches after the first `skip`.
+
+    The skipped batches are still drawn, so that the order is the same as without an interruption.
+    """
+
+    def __init__(
+        self, dataset: Dataset[Any], batch_size: int, generator: torch.Generator, skip: int, drop_last: bool
+    ) -> None:
+        super().__init__(RandomSampler(dataset, generator=generator), batch_size, drop_last)  # type: ignore[arg-type]
+        self.generator = generator
+        self._skip = skip
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return islice(super().__iter__(), self._skip, None)
+
+
+def _differentiate_batches(
+    task: Task,
+    module: Module,
+    dataset: Dataset[Any],
+    sampler: _ResumedSampler,
+    settings: TrainSettings,
+    initial_weights: list[torch.Tensor],
+    device: str,
+) -> Iterator[tuple[float, int]]:
+    """Compute each batch's gradient into the weights' `grad`, and yield the batch's mean loss and size."""
+    if settings.micro_batch is None:  # no gradient accumulation
+        for parts in load_batches(task, dataset, batch_sampler=sampler, generator=sampler.generator):
+            module.zero_grad()
+            with use_precision(settings, device):
+                loss = compute_loss(task, module, parts, device)
+            torch.autograd.backward(loss + _proximal_penalty(module, initial_weights, settings.proximal_mu))
+            yield loss.item(), sum(part.rows for part in parts)
+        return
+    # Draw the indices through a DataLoader here too. A DataLoader consumes random numbers from the generator, so
+    # without it the batches would differ from the batches of a run without `micro_batch`.
+    indices: Any = range(len(cast(Sized, dataset)))
+    for batch_indices in DataLoader(indices, batch_sampler=sampler, generator=sampler.generator, collate_fn=list):
+        module.zero_grad()
+        mean_loss = accumulate_gradient(task, module, dataset, batch_indices, settings, device)
+        penalty = _proximal_penalty(module, initial_weights, settings.proximal_mu)
+        if isinstance(penalty, torch.Tensor):  # without FedProx, it is the float 0.0
+            torch.autograd.backward(penalty)
+        yield mean_loss, len(batch_indices)
+
+
+def _list_trained(module: Module) -> list[torch.Tensor]:
+    return [parameter for parameter in module.parameters() if parameter.requires_grad]
+
+
+def _proximal_penalty(module: Module, initial_weights: list[torch.Tensor], mu: float) -> torch.Tensor | float:
+    if mu == 0:
+        return 0.0
+    pairs = zip(_list_trained(module), initial_weights, strict=True)
+    squared_distances = [((weight - initial) ** 2).sum() for weight, initial in pairs]
+    return mu / 2 * torch.stack(squared_distances).sum()  # FedProx: μ/2·‖w − w₀‖²

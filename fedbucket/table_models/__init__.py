@@ -1,0 +1,1 @@
+"""Models and statistics of a table, whose sites upload sums over their rows."""

@@ -1,0 +1,1 @@
+"""Evaluate a regression's predictions, and present a table model's quality and effects."""

@@ -1,1 +1,0 @@
-"""Table studies from data frames, for notebooks and scikit-learn."""

@@ -1,0 +1,154 @@
+"""Detection of a data() function in which one row affects other rows, which would break example-level DP.
+
+Examples are a training/validation split by row position, and scaling by a column's maximum.
+
+`find_dependence` returns the notice for `fedbucket check`. `check_row_independence` runs before a round. In the cases
+here, it returns a warning instead of raising an error, which would stop a running study.
+"""
+
+import json
+from textwrap import indent
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedbucket.networks.pytorch.checks.row_independence import (
+    POSITIONAL_SPLIT,
+    check_row_independence,
+    find_dependence,
+)
+from fedbucket.networks.pytorch.task import load_task
+from tests.support.studies.member_folders import run, text
+
+TASK = """import random, torch
+from pathlib import Path
+def model():
+    return torch.nn.Linear(1, 2)
+def data(source, split):
+    path, is_train = Path(source), split == "train"
+    rows = [file.read_text() for file in sorted(path.iterdir())] if path.is_dir() else path.read_text().split()[1:]
+    cut = int(0.8 * len(rows))
+{}
+    return torch.utils.data.TensorDataset(torch.tensor([[float(row)] for row in rows]), torch.zeros(len(rows)).long())
+"""
+CSV_READER = "path.read_text().split()[1:]"  # the part of TASK that tests replace to read other formats
+CUT = "rows = rows[:cut] if is_train else rows[cut:]"
+SHUFFLED = f"random.Random(0).shuffle(rows)\n{CUT}"
+BY_CONTENT = "\n".join(POSITIONAL_SPLIT.snippet)  # the split that the notice recommends
+
+
+def prepare(folder, rule):
+    """Write a task whose data() runs the code `rule`, and a CSV file. Return the task and the file's path."""
+    (folder / "task.py").write_text(TASK.format(indent(rule, "    ")))
+    lines = [f"{row}\n" for row in range(600)]
+    (folder / "rows.csv").write_text("x\n" + "".join(lines))
+    return load_task(folder / "task.py"), str(folder / "rows.csv")
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "rows = [row for index, row in enumerate(rows) if index % 5 != 0] if is_train else rows[::5]",
+        CUT,
+        SHUFFLED,
+        "rows = rows[:500] if is_train else rows[500:]",
+        "rows = rows[:-300] if is_train else rows[-300:]",
+        "rows = rows[:cut]",
+        "if not is_train: return None\nrows = rows[:cut]",
+    ],
+)
+def test_a_split_by_position_is_found_and_a_round_only_warns(tmp_path, rule):
+    assert find_dependence(*prepare(tmp_path, rule)) == POSITIONAL_SPLIT
+    assert POSITIONAL_SPLIT.sentence in check_row_independence(*prepare(tmp_path, rule))
+
+
+@pytest.mark.parametrize(
+    "rule", [BY_CONTENT, f"random.Random(0).shuffle(rows)\n{BY_CONTENT}", f"{BY_CONTENT}\nrows *= 2", "pass"]
+)
+def test_a_split_by_content_passes(tmp_path, rule):
+    assert find_dependence(*prepare(tmp_path, rule)) is None
+
+
+@pytest.mark.parametrize(("rule", "expected"), [(SHUFFLED, POSITIONAL_SPLIT), (BY_CONTENT, None)])
+def test_check_covers_folders_with_one_file_per_example(tmp_path, rule, expected):
+    task, _ = prepare(tmp_path, rule)
+    (tmp_path / "files").mkdir()
+    for row in range(50):
+        (tmp_path / f"files/{row}.txt").write_text(str(row))
+    assert find_dependence(task, str(tmp_path / "files")) == expected
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("name", "reader"), [("rows.npy", "numpy.load(path)"), ("rows.parquet", "pandas.read_parquet(path).x")]
+)
+@pytest.mark.parametrize(
+    ("rule", "code"),
+    [
+        (CUT, "positional-split"),
+        (SHUFFLED, "positional-split"),
+        (f"{SHUFFLED}\nrows = numpy.array(rows) - numpy.mean(rows)", "dependent-rows"),
+        (f"rows = numpy.array(rows) / max(rows)\n{CUT}", "dependent-rows"),
+        (BY_CONTENT, None),
+    ],
+)
+def test_check_covers_arrays_and_parquet_and_a_round_only_warns(tmp_path, name, reader, rule, code):
+    values = np.random.default_rng(0).normal(size=300)
+    np.save(tmp_path / "rows.npy", values)
+    pd.DataFrame({"x": values, "note": "text"}).to_parquet(tmp_path / "rows.parquet")
+    source = TASK.format(indent(rule, "    ")).replace(CSV_READER, f"{reader}.tolist()")
+    (tmp_path / "task.py").write_text(f"import numpy, pandas\n{source}")
+    task = load_task(tmp_path / "task.py")
+    data = str(tmp_path / name)
+    notice = find_dependence(task, data)
+    warning = check_row_independence(task, data)
+    if code:
+        assert notice.code == code
+        assert notice.sentence in warning
+    else:
+        assert notice is None
+        assert warning is None
+
+
+@pytest.mark.lengthy
+def test_positional_split_fails_check_and_voids_the_epsilon(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run("new", "trial", "--epsilon", 4, "--sites", 2)
+    task = tmp_path / "trial/task.py"
+    # Turn the template's split by the row's content into a split by the row's index.
+    task.write_text(
+        task.read_text().replace(
+            "crc32(row.tobytes()) % VALIDATION == 0 for row in rows", "n % 3 == 0 for n in range(len(rows))"
+        )
+    )
+    checked = run("check", "trial/federation.toml")
+    assert checked.exit_code == 1
+    assert all(f"{line}\n" in checked.stdout for line in POSITIONAL_SPLIT.snippet)
+    finished = run("run", "trial/federation.toml", "--simulate", "--no-baselines", "--set", "rounds=2")
+    assert "δ = 1e-5, which does not hold" in text(finished)
+    summary = json.loads((tmp_path / "runs/trial-rounds=2/summary.json").read_text())
+    assert [notice["code"] for notice in summary["notices"]].count("positional-split") == 1
+
+
+@pytest.mark.parametrize("delimiter", [",", ";", "\t", " "])
+def test_scaling_by_the_maximum_is_found_despite_empty_cells(tmp_path, delimiter):
+    frame = pd.DataFrame({"note": "plain", "other": 1.0, "x": np.arange(50.0)})
+    # Row 30 has the maximum of x, as well as a delimiter inside a cell and a missing value.
+    frame.loc[30, ["note", "x"]] = [f"a{delimiter}b", 900.0]
+    frame.loc[[20, 30], "other"] = np.nan
+    frame.to_csv(tmp_path / "rows.csv", sep=delimiter, index=False, na_rep="NA")
+    source = TASK.format("    rows = rows / rows.max()")
+    source = source.replace(CSV_READER, f"pandas.read_csv(path, sep={delimiter!r}).x")
+    (tmp_path / "task.py").write_text(f"import pandas\n{source}")
+    notice = find_dependence(load_task(tmp_path / "task.py"), str(tmp_path / "rows.csv"))
+    assert notice.code == "dependent-rows"
+
+
+def test_scaling_by_the_second_number_in_a_cell_is_found(tmp_path):
+    rule = "values = [int(row.split('/')[1]) for row in rows]\nrows = [value / max(values) for value in values]"
+    task, source = prepare(tmp_path, rule)
+    cells = [f"120/{60 + row}" for row in range(50)]
+    cells[30] = "120/900"
+    (tmp_path / "rows.csv").write_text("\n".join(["pressure", *cells]))
+    assert find_dependence(task, source).code == "dependent-rows"
