@@ -27,7 +27,7 @@ import fedbucket
 from benchmarks.margin import count_outcomes
 from benchmarks.printing import publish
 from benchmarks.training.differing_jobs import HELD_OUT_JOBS, JOBS, DifferingJob
-from fedbucket.comparisons.rehearsals.kind import RehearsalSite
+from fedbucket.comparisons.evaluators.rehearsal import RehearsalEvaluator
 from fedbucket.networks.pytorch.metrics.measures import compute_measures, total_batches
 from fedbucket.networks.pytorch.task import task_of
 
@@ -36,7 +36,7 @@ _ALL_JOBS = JOBS | HELD_OUT_JOBS
 
 
 @contextmanager
-def time_calls(method: str, owner: type = RehearsalSite) -> Iterator[list[float]]:
+def time_calls(method: str, owner: type = RehearsalEvaluator) -> Iterator[list[float]]:
     """Record the CPU seconds of each call of a method."""
     original = getattr(owner, method)
     seconds: list[float] = []

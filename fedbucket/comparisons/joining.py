@@ -16,12 +16,22 @@ from fedbucket.comparisons.personalization.networks.adaptation import (
     warn_of_no_personalization,
 )
 from fedbucket.learners.results.baseline_checks import describe_failure, warn_of_failure, warn_of_work_limit
-from fedbucket.learners.results.scores import CONSTANT_LOSS, Scores, gains, has_known_direction, warn_of_shape_groups
+from fedbucket.learners.results.scores import (
+    CONSTANT_LOSS,
+    Scores,
+    gains,
+    has_known_direction,
+    warn_of_shape_groups,
+)
 from fedbucket.learners.results.site_fit import merge_own_notices, warn_of_better_local_model
+from fedbucket.networks.pytorch.checks.similar_examples import warn_of_similar_examples
+from fedbucket.networks.pytorch.data.script_data import to_dataset
 from fedbucket.networks.pytorch.metrics.all_scores import score_best_constant, score_module
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
 from fedbucket.networks.pytorch.metrics.held_out import measure_held_out
 from fedbucket.networks.pytorch.metrics.omissions import collect_omissions
+from fedbucket.networks.pytorch.script_model import ScriptModel, training_in_script
+from fedbucket.networks.pytorch.script_modes import suspend_script_modes
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.pytorch.weights import add_tied_names, load_into
 from fedbucket.protocol.errors import TaskError
@@ -42,6 +52,27 @@ class LocalOnly:
     initial: bytes
     settings: FederationSettings
     seconds: float
+
+
+@suspend_script_modes()
+def evaluate_script(
+    script: ScriptModel,
+    model: bytes,
+    held_out: Any,
+    client: ClientSettings,
+    local_only: LocalOnly | None,
+    **functions: Any,
+) -> tuple[Metrics, list[Notice]]:
+    """Return `ScriptModel.measure`, with the user's own metrics and the comparison with a local-only model."""
+    task = script.make_task("client.evaluate()", **functions)
+    trial_task = replace(task, device=client.device)
+    if local_only is not None:
+        local_only = replace(local_only, examples=to_dataset(local_only.examples, "training", trial_task))
+    with training_in_script():
+        held_out = to_dataset(held_out, "held_out", trial_task)
+        measures, notices = evaluate_joining(task, model, held_out, client, local_only)
+    datasets = {"training": local_only.examples if local_only else None, "held-out": held_out}
+    return measures, notices + warn_of_similar_examples(datasets)
 
 
 def evaluate_joining(

@@ -7,6 +7,7 @@ modules therefore import such libraries only inside the methods that need them.
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from fedbucket.learners.results.study import StudyResult
@@ -50,6 +51,7 @@ class ModelKind(ABC):
 
     Attributes:
         task: the task in a client's agreement; None for a party without task code, such as the parent.
+        site_class: the kind's `Site`, as "module:class". It is not imported, because the parent has no client code.
         needs_torch: whether a site needs PyTorch.
         has_model: whether the result is a model that can be saved and applied.
         holds_out_rows: whether sites keep some rows out of training, to compare models on those rows.
@@ -65,6 +67,7 @@ class ModelKind(ABC):
             names, and those of the classes' fields, are a stored format (`api.scikit_learn.plain_models`).
     """
 
+    site_class: ClassVar[str | None] = None
     needs_torch: ClassVar[bool] = False
     has_model: ClassVar[bool] = True
     holds_out_rows: ClassVar[bool] = True
@@ -173,13 +176,6 @@ class ModelKind(ABC):
         """
 
     @classmethod
-    def personalize_model(
-        cls, model: "TableModel", own_rows: Any, site: str | None, person: str | None
-    ) -> "TableModel":
-        """Return a loaded model adapted to a site's table, as `TableModel.personalize` specifies it."""
-        raise TaskError(f'a loaded "{model.table.model}" model cannot be personalised')
-
-    @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
         """Raise SettingsError if the table has more columns and categories than this kind can fit."""
         return
@@ -192,9 +188,12 @@ class ModelKind(ABC):
             TaskError: the task does not suit this kind of model.
         """
 
-    @abstractmethod
-    def open_site(self, access: "SiteAccess") -> "Site[Any]":
+    def open_site(self, access: "SiteAccess") -> "Site":
         """Return the `Site` that works on one organisation's data. This imports the libraries that a site needs."""
+        if self.site_class is None:
+            raise TaskError(f"{access.client.id} names no task for {self.settings.name}")
+        site: Site = resolve_name(f"fedbucket.{self.site_class}")(self, access)
+        return site
 
     def get_threads(self) -> int:
         """Return the number of threads that the kind's library computes with."""

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from pydantic import Field
 
 from fedbucket.comparisons.baselines.own_baselines import OwnScores
-from fedbucket.comparisons.personalization.personalized import NOT_COVERED
 from fedbucket.files import write_file
 from fedbucket.learners.results.baseline_checks import choose_error_metric, has_learned
 from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS
@@ -19,6 +18,7 @@ from fedbucket.learners.results.scores import ConstantScores, Scores, ScoresBySe
 from fedbucket.local.executor import Executor, value_of, wait_for_any
 from fedbucket.local.progress import Progress
 from fedbucket.protocol.documents import Document
+from fedbucket.protocol.model_file import NOT_COVERED
 from fedbucket.protocol.records import Metrics
 from fedbucket.reports.runs.folder import RunFolder
 

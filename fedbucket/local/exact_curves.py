@@ -3,10 +3,14 @@
 A local run can read those rows, and uses these curves when its differentially private evaluation is withheld.
 """
 
+from typing import cast
+
 import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.started_reading import keep_started_reading
+from fedbucket.comparisons.evaluators.choice import evaluator_of
+from fedbucket.comparisons.evaluators.sums import SumEvaluator
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
 from fedbucket.learners.site import SiteAccess
 from fedbucket.reports.runs.downloads import lease_downloads
@@ -39,8 +43,9 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
             holdout_key=run.trial_holdout_key(name, settings),
             shares_memory=True,
         )
-        site = sum_kind_of(settings).open_site(access)
-        site_outputs, site_rows = site.predict_scored(model.at_site(site.id).predictor)  # its held-out rows
+        kind = sum_kind_of(settings)
+        evaluator = cast(SumEvaluator, evaluator_of(kind, kind.open_site(access)))
+        site_outputs, site_rows = evaluator.predict_scored(model.at_site(evaluator.id).predictor)  # its held-out rows
         rows_by_site.append(site_rows)
         if len(site_rows):
             outputs.append(site_outputs)

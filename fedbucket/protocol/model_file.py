@@ -18,6 +18,11 @@ SUM_DIGEST = "sum_sha256"  # metadata: the digest of the last round's total, as 
 TABLE = "table"  # metadata: the agreed schema, as JSON
 PRIVACY = "privacy"  # metadata: the privacy statement
 PERSONALIZED = "personalized"  # metadata: the client to whose rows the model was adapted, without noise
+# Stored in personalised models, which are recognised by this exact text.
+NOT_COVERED = (
+    "NOT covered by differential privacy: this model was personalised on one client's rows without noise. "
+    "Protect it like those rows"
+)
 
 # The privacy statement is stored with one phrase and shown with another. The stored phrase cannot change, because a
 # repeated `fedbucket start` must reproduce the initial model byte for byte, in any version.

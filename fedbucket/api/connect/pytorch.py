@@ -124,9 +124,11 @@ class ModuleTrainer:
         **functions: Any,
     ) -> tuple[Metrics, list[Notice]]:
         """Return the result of `Connection.evaluate` for the global model in `content`, and any warnings."""
+        from fedbucket.comparisons.joining import evaluate_script
+
         for notice in list_autocast_warnings("client.evaluate()"):
             self._warn_once(notice.code, str(notice))
-        return self._get_script_model(model).evaluate(content, held_out, client, local_only, **functions)
+        return evaluate_script(self._get_script_model(model), content, held_out, client, local_only, **functions)
 
     def _check_device_and_precision(self, model: Any, assignment: Assignment) -> None:
         """Raise SettingsError if client.toml's device is missing, and warn if the script expects another setting."""
@@ -242,7 +244,7 @@ def personalize_own_copy(
     model: Any, dataset: Any, batch_size: int | None, is_overdue: Callable[[], bool], **functions: Any
 ) -> tuple[Any, list[Notice]]:
     """Return the result of `fedbucket.personalize`, and its warnings."""
-    from fedbucket.networks.pytorch.script_model import personalize_copy
+    from fedbucket.comparisons.personalization.networks.script import personalize_copy
 
     return personalize_copy(model, dataset, batch_size, is_overdue, **functions)
 

@@ -17,7 +17,7 @@ from numpy.random import Generator, default_rng  # noqa: TID251 - the caller giv
 from numpy.typing import NDArray
 
 from fedbucket.comparisons.baselines.local_growth import L2_PENALTY, BinnedRows, LeafSplit, Sample, grow_trees
-from fedbucket.comparisons.personalization.personalized import measure_loss
+from fedbucket.comparisons.cross_validation import measure_loss
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.table_models.sums.link import find_balancing_shift, measure_tweedie_loss, read_offsets
 from fedbucket.table_models.sums.softmax import class_probabilities

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedbucket.comparisons.baselines.additive import fit_without_noise
 from fedbucket.comparisons.baselines.local_boosting import QUICK, THOROUGH, fit_boosting
-from fedbucket.comparisons.personalization.personalized import Indices, measure_loss, split_folds
+from fedbucket.comparisons.cross_validation import Indices, measure_loss, split_folds
 from fedbucket.learners.results.comparison import LocalModel
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import Category, Table

@@ -1,4 +1,4 @@
-"""Extend `SumSite` for the additive model: fit baselines without noise, and personalise the federated model."""
+"""Extend `SumEvaluator` for the additive model: fit baselines without noise, and personalise the federated model."""
 
 from collections.abc import Sequence
 from math import inf
@@ -8,36 +8,33 @@ import numpy as np
 
 from fedbucket.comparisons.baselines.additive import fit_sites_without_noise
 from fedbucket.comparisons.baselines.own_models import fit_own_models
+from fedbucket.comparisons.evaluators.sums import SumEvaluator
 from fedbucket.comparisons.personalization.personalized import Personalized
 from fedbucket.learners.prediction.table_model import Predictor
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.model_file import read_model_file
-from fedbucket.protocol.settings import TrainSettings
 from fedbucket.table_models.additive.model import AdditiveModel
-from fedbucket.table_models.sums.site import SumSite
 from fedbucket.tables.rows.columns import Columns
 
 
-class AdditiveSite(SumSite):
-    """A site of the additive model.
+class AdditiveEvaluator(SumEvaluator):
+    """The evaluator of the additive model.
 
     Personalisation ignores the time limit, so that its result does not depend on the machine's speed.
     """
 
-    def fit_baseline(
-        self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
-    ) -> Predictor | None:
+    def _fit_baseline(self, others: Sequence[Self]) -> Predictor | None:
         """Fit this site's and the others' rows without noise, with site effects if the federated model has them."""
         share = self.share_to_pool(others)  # large tables are sampled
         own_models = self.find_own_models() if share == 1 and not others else None
         if own_models and own_models.additive:  # the same fit
             return own_models.additive
         sites = {}
-        for site in (self, *others):
-            rows = site.table_rows.sample_share(share).training
+        for each in (self, *others):
+            rows = each.site.table_rows.sample_share(share).training
             if len(rows):
                 # A study that protects persons weights each of a person's k rows by 1/k. A baseline counts all in full.
-                sites[site.id] = Columns(rows.values, weights=np.ones(len(rows)))
+                sites[each.id] = Columns(rows.values, weights=np.ones(len(rows)))
         if sites:
             return fit_sites_without_noise(self.table, sites)
         return None

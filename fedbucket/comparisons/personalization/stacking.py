@@ -11,8 +11,10 @@ from scipy.optimize import minimize, nnls
 
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.comparisons.baselines.own_models import OwnModels, fit_own_models
-from fedbucket.comparisons.personalization.personalized import NOT_COVERED, Personalized, measure_loss
+from fedbucket.comparisons.cross_validation import measure_loss
+from fedbucket.comparisons.personalization.personalized import Personalized
 from fedbucket.learners.prediction.frames import open_as_file
+from fedbucket.protocol.model_file import NOT_COVERED
 from fedbucket.table_models.additive.model import AdditiveModel
 from fedbucket.table_models.stacking.stack import Stack, StackedTableModel
 from fedbucket.table_models.sums.link import find_balancing_shift, measure_tweedie_loss, read_offsets

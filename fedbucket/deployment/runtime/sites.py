@@ -4,13 +4,12 @@ import logging
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.client.consent import require_agreement
 from fedbucket.client.started_reading import is_reading_of, keep_started_reading
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import task_file
+from fedbucket.learners.kind import ModelKind
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.protocol.errors import TaskError
@@ -29,12 +28,17 @@ def has_encoder_libraries() -> bool:
     return all(find_spec(library) is not None for library in ("transformers", "PIL"))
 
 
-def open_site(settings: FederationSettings, access: SiteAccess, task: Path | None) -> Site[Any]:
+def open_site(settings: FederationSettings, access: SiteAccess, task: Path | None) -> Site:
     """Return the `Site` for a task's file, or for a built-in model. torch is imported only if the model needs it.
 
     Raises:
         TaskError: the task does not fit the model, or torch is needed and not installed.
     """
+    return find_installed_kind(settings, task).open_site(access)
+
+
+def find_installed_kind(settings: FederationSettings, task: Path | None) -> ModelKind:
+    """Return a study's kind of model; raises TaskError if it trains with torch, which is not installed."""
     kind = kind_of(settings, task)
     # An encoder study needs torch too, but only to embed its rows. Its model is fitted from sums.
     trains_with_torch = kind.needs_torch and not settings.uses_sums
@@ -46,13 +50,7 @@ def open_site(settings: FederationSettings, access: SiteAccess, task: Path | Non
             f"{subject} trains with PyTorch, which is not installed here: install "
             "'fedbucket[client]', or build the function with `fedbucket package --task` instead of --tables"
         )
-    return kind.open_site(access)
-
-
-def open_agreed_site(settings: FederationSettings, access: SiteAccess) -> Site[Any]:
-    """Return the site for the task in the client's agreement; raises ConsentRefused if there is none."""
-    agreement = require_agreement(access.client, settings.name)
-    return open_site(settings, access, task_file(access.folder, agreement.task))
+    return kind
 
 
 class SiteUpdates:
@@ -63,7 +61,7 @@ class SiteUpdates:
 
     def __init__(self, access: SiteAccess) -> None:
         self._access = access
-        self._sites: dict[tuple[str, Path], Site[Any]] = {}  # at most one entry, by settings digest and task file
+        self._sites: dict[tuple[str, Path], Site] = {}  # at most one entry, by settings digest and task file
 
     def __call__(self, assignment: Assignment, /) -> Learned:
         task = task_file(self._access.folder, assignment.agreement.task)

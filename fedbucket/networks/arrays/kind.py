@@ -1,7 +1,7 @@
 """NumPy tasks, such as those of scikit-learn and Flower, as a kind of model."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedbucket.learners.kind import TaskCode
 from fedbucket.networks.arrays.task import ArrayTask, array_task_of, dump_initial_model, load_array_task
@@ -10,13 +10,11 @@ from fedbucket.networks.tasks.initial_weights import given_weights
 from fedbucket.networks.tasks.kind import TaskKind
 from fedbucket.protocol.settings import Table
 
-if TYPE_CHECKING:
-    from fedbucket.learners.site import SiteAccess
-    from fedbucket.networks.arrays.site import ArraySite
-
 
 class ArrayKind(TaskKind):
     """A task that takes and returns named arrays."""
+
+    site_class = "networks.arrays.site:ArraySite"
 
     _loaded_task: ArrayTask | None = None
 
@@ -33,11 +31,6 @@ class ArrayKind(TaskKind):
     @classmethod
     def load_with_task(cls, weights: bytes, task: TaskCode, table: Table | None) -> Any:
         return _open_task(task, table).load_model(weights)
-
-    def open_site(self, access: "SiteAccess") -> "ArraySite":
-        from fedbucket.networks.arrays.site import ArraySite
-
-        return ArraySite(self, access)
 
 
 def _open_task(task: TaskCode, table: Table | None, approved_sha256: str | None = None) -> ArrayTask:

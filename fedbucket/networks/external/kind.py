@@ -2,7 +2,7 @@
 
 import logging
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -77,7 +77,7 @@ class ExternalKind(TaskKind):
     def load_task(self) -> object:
         raise self._make_training_error()
 
-    def open_site(self, access: "SiteAccess") -> "Site[Any]":
+    def open_site(self, access: "SiteAccess") -> "Site":
         raise self._make_training_error()
 
     def _make_training_error(self) -> TaskError:

@@ -21,14 +21,13 @@ from fedbucket.protocol.settings import Table
 if TYPE_CHECKING:
     from torch.nn import Module
 
-    from fedbucket.learners.site import SiteAccess
-    from fedbucket.networks.pytorch.site import NeuralSite
     from fedbucket.networks.pytorch.task import Task
 
 
 class NeuralKind(TaskKind):
     """The kind of a PyTorch task, which defines `model()` and `data()`."""
 
+    site_class = "networks.pytorch.site:NeuralSite"
     needs_torch = True
     can_personalize = True
     stored_models: ClassVar[Mapping[str, type[TableModel]]] = {"dense": DenseTableModel}
@@ -95,11 +94,6 @@ class NeuralKind(TaskKind):
         from fedbucket.networks.pytorch.on_tables.own_table_model import load_own_model
 
         return load_own_model(file, weights, task)
-
-    def open_site(self, access: "SiteAccess") -> "NeuralSite":
-        from fedbucket.networks.pytorch.site import NeuralSite
-
-        return NeuralSite(self, access)
 
     def get_threads(self) -> int:
         import torch

@@ -1,6 +1,6 @@
 """Wrap the PyTorch objects of a user's own script as a `Task`, so that they are checked and trained like any task.
 
-This is the PyTorch side of `new_from_model()`, `round.train()`, `load_into()` and `personalize()`.
+This is the PyTorch side of `new_from_model()`, `round.train()` and `load_into()`.
 """
 
 import logging
@@ -13,30 +13,24 @@ from typing import Any
 
 import torch
 from torch.nn import Module
-from torch.utils.data import Subset
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
-from fedbucket.comparisons.joining import LocalOnly, evaluate_joining
-from fedbucket.comparisons.personalization.networks.adaptation import OUT_OF_TIME, adapt_module
 from fedbucket.learners.results.scores import drop_label_metrics
 from fedbucket.networks.pytorch.checks.input_checks import has_large_rows, loads_without_own_code, note_large_targets
 from fedbucket.networks.pytorch.checks.preflight import check_task
-from fedbucket.networks.pytorch.checks.similar_examples import warn_of_similar_examples
 from fedbucket.networks.pytorch.data.script_data import measure_output_widths, to_dataset
 from fedbucket.networks.pytorch.devices import find_module_device
-from fedbucket.networks.pytorch.faulty_examples import find_faulty_examples, warn_of_faulty_examples
 from fedbucket.networks.pytorch.first_model import initial_model
 from fedbucket.networks.pytorch.fresh_embeddings import list_default_embeddings
 from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.keras_models import has_keras_layers
 from fedbucket.networks.pytorch.known_classes import count_known_classes
 from fedbucket.networks.pytorch.local_training import LocalTraining
-from fedbucket.networks.pytorch.metrics.evaluation import mean_loss
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
-from fedbucket.networks.pytorch.metrics.held_out import measure_held_out, require_suitable_loss
+from fedbucket.networks.pytorch.metrics.held_out import measure_held_out
 from fedbucket.networks.pytorch.module_copies import UnsharedBuilder, copy_module
 from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
 from fedbucket.networks.pytorch.private_score.own_scores import join_scores
@@ -57,7 +51,6 @@ from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
 
-_TRIAL_EXAMPLES = 32
 _FALLBACK_SD = 0.02  # the standard deviation, as in GPT-2, for a weight whose layer has no known initialisation
 
 
@@ -152,58 +145,6 @@ def load_global_model(model: Any, content: bytes) -> Module:
     return module
 
 
-def personalize_copy(
-    model: Any, examples: Any, batch_size: int | None, is_overdue: Callable[[], bool], **functions: Any
-) -> tuple[Module, list[Notice]]:
-    """Return the result of `fedbucket.personalize`, and its warnings."""
-    if not isinstance(model, Module):
-        raise TaskError(
-            f"personalize(): expected a trained torch.nn.Module, got {type(model).__name__}: pass "
-            "client.final_model().load_into(model), or run.model()"
-        )
-    with torch.inference_mode(mode=False), training_in_script():
-        module = copy_module(model)
-        device = next((str(weight.device) for weight in module.parameters() if weight.requires_grad), None)
-        if device is None:
-            raise TaskError("personalize(): all weights are frozen: call requires_grad_() on the layers to adapt")
-        task = build_task({"model": lambda: module, "data": lambda *_: None, **functions}, "personalize()")
-        dataset = to_dataset(examples, "personalize()", task)
-        try:
-            notices = _adapt(task, module, dataset, batch_size, device, is_overdue)
-            return module, notices + warn_of_similar_examples({"training": dataset})
-        except TaskError:  # the search costs a pass over all examples, so it waits for a failure
-            module.load_state_dict(model.state_dict())
-            faulty = find_faulty_examples(with_loss_per_example(task, dataset), module, dataset, device, is_overdue)
-            if not faulty:
-                raise
-        valid = Subset(dataset, sorted(set(range(len(dataset))) - set(faulty)))
-        notices = _adapt(task, module, valid, batch_size, device, is_overdue)
-    return module, [
-        warn_of_faulty_examples(faulty, len(dataset)),
-        *notices,
-        *warn_of_similar_examples({"training": valid}),
-    ]
-
-
-def _adapt(
-    task: Task, module: Module, dataset: Any, batch_size: int | None, device: str, is_overdue: Callable[[], bool]
-) -> list[Notice]:
-    require_suitable_loss(task, module, dataset, device)
-    task = _with_batch_loss_if_possible(task, module, dataset, device)
-    adaptation = adapt_module(task, module, dataset, batch_size=batch_size, device=device, is_overdue=is_overdue)
-    return [OUT_OF_TIME] if adaptation.ran_out_of_time else []
-
-
-def _with_batch_loss_if_possible(task: Task, module: Module, dataset: Any, device: str) -> Task:
-    """Give the loss whole batches, because it may compare rows. A private study's loss may accept only one example."""
-    batch_task = with_loss_per_example(replace(task, has_batch_loss=True), dataset)
-    try:
-        mean_loss(batch_task, module, Subset(dataset, range(len(dataset))[:_TRIAL_EXAMPLES]), device)
-    except TaskError:
-        return with_loss_per_example(task, dataset)
-    return batch_task
-
-
 def _has_all_weight_names(module: Module, content: bytes) -> bool:
     """Return whether `module` has a tensor for every name in the weight file `content`."""
     global_names = set(layout.load(content))
@@ -251,7 +192,7 @@ class ScriptModel:
     ) -> Learned:
         """Train the assignment's global model on `dataset`, and return the update; raises as `LocalTraining` does."""
         assert assignment.client is not None, "a round names its client"
-        task = replace(self._make_task("round.train()", loss=loss, collate=collate), device=assignment.client.device)
+        task = replace(self.make_task("round.train()", loss=loss, collate=collate), device=assignment.client.device)
         self._dataset = to_dataset(dataset, "round.train()", task)
         self._held_out = None
         if assignment.settings.metrics.private_score and held_out is not None:
@@ -270,32 +211,18 @@ class ScriptModel:
         self, content: bytes, held_out: Any, loss: Any, collate: Any, device: str
     ) -> tuple[Metrics, list[Notice]]:
         """Return the measures of the global model in `content`, and any warnings; raises TaskError."""
-        task = self._make_task("held_out", loss=loss, collate=collate)
+        task = self.make_task("held_out", loss=loss, collate=collate)
         examples = to_dataset(held_out, "held_out", replace(task, device=device))
         measures, notices = measure_held_out(task, content, examples, device, is_shared=True)
         return drop_label_metrics(measures), notices
-
-    @suspend_script_modes()
-    def evaluate(
-        self, content: bytes, held_out: Any, client: ClientSettings, local_only: LocalOnly | None, **functions: Any
-    ) -> tuple[Metrics, list[Notice]]:
-        """Return `measure`, with the user's own metrics and the comparison with a local-only model."""
-        task = self._make_task("client.evaluate()", **functions)
-        trial_task = replace(task, device=client.device)
-        if local_only is not None:
-            local_only = replace(local_only, examples=to_dataset(local_only.examples, "training", trial_task))
-        with training_in_script():
-            held_out = to_dataset(held_out, "held_out", trial_task)
-            measures, notices = evaluate_joining(task, content, held_out, client, local_only)
-        datasets = {"training": local_only.examples if local_only else None, "held-out": held_out}
-        return measures, notices + warn_of_similar_examples(datasets)
 
     @cached_property
     def device(self) -> str:
         """The device of the script's own model."""
         return find_script_device(self.original, "round.train()")
 
-    def _make_task(self, name: str, **functions: Any) -> Task:
+    def make_task(self, name: str, **functions: Any) -> Task:
+        """Return the task of this model and of `functions`. Its error messages start with `name`."""
         task = build_task({"model": self._build, "data": self._read_split, **functions}, name)
         return replace(task, has_batch_loss=self._has_local_epochs)
 
@@ -304,7 +231,7 @@ class ScriptModel:
     ) -> LocalTraining:
         """Run the preflight checks that a deployed client runs for a task, and return its trainer."""
         settings = assignment.settings
-        task = self._make_task("round.train()", loss=loss, collate=collate, scores=join_scores(scores))
+        task = self.make_task("round.train()", loss=loss, collate=collate, scores=join_scores(scores))
         dataset = task.data(client.data, "train")
         assert dataset is not None, "train() has stored the script's data set"
         notes = check_task(task, dataset, settings, client.device)

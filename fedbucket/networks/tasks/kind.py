@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedbucket.learners.kind import Description, ModelKind, TaskCode
 from fedbucket.learners.prediction.table_model import TableModel
@@ -44,9 +44,6 @@ from fedbucket.protocol.sums import State, SumRound, Total
 from fedbucket.protocol.tuning_record import read_tensor_rates, read_tuning_record
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import weights_differ
-
-if TYPE_CHECKING:
-    from fedbucket.learners.site import Site, SiteAccess
 
 _SHARED_METRICS = {
     "none": "No metrics of local evaluations are shared.",
@@ -191,9 +188,6 @@ class TaskKind(ModelKind):
 
     def load_task(self) -> object:
         raise TaskError(f"{self.settings.name} needs a task: name its file, or `table`")
-
-    def open_site(self, access: "SiteAccess") -> "Site[Any]":
-        raise TaskError(f"{access.client.id} names no task for {self.settings.name}")
 
 
 def _plot_clip_norms(clip_norms: Mapping[str, float]) -> tuple[Figure, ...]:

@@ -102,7 +102,7 @@ def run_preflight(
         return Preflight(outcome, [str(error)])
 
 
-def _check_and_time(site: Site[Any]) -> Preflight:
+def _check_and_time(site: Site) -> Preflight:
     """Run the site's checks and estimate a round's time.
 
     If ε protects an example, refuse a task whose preprocessing lets one row affect others.
@@ -128,7 +128,7 @@ def _check_and_time(site: Site[Any]) -> Preflight:
     return Preflight("passed", notes, round_seconds, total_seconds, _to_notices(site, notes))
 
 
-def _to_notices(site: Site[Any], notes: list[str]) -> tuple[Notice, ...]:
+def _to_notices(site: Site, notes: list[str]) -> tuple[Notice, ...]:
     """Turn each note into a notice. If a model warning has the same text, reuse that warning to keep its `code`."""
     if not notes:
         return ()

@@ -8,7 +8,6 @@ A `Checked` holds the counts from reading the table. Its `trained` and `held_out
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 from fedbucket.learners.site import Site
 from fedbucket.protocol.notices import Notice
@@ -33,7 +32,7 @@ def check_table(
     fitness: Fitness,
     client: ClientSettings,
     settings: FederationSettings,
-    site: Site[Any] | None,
+    site: Site | None,
     size: Notice | None = None,
 ) -> TableFindings:
     """Return the findings on a table.

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from fedbucket.learners.counted_rows import CountedRows
 from fedbucket.protocol.notices import Notice, list_warning_texts
 from fedbucket.protocol.privacy.statement import NOT_NOISED
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
-from fedbucket.table_models.sums.min_rows import CountedRows
 from fedbucket.table_models.sums.table_sums import NO_USABLE_ROWS
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.exclusions import warn_of_many_exclusions

@@ -5,7 +5,6 @@ from pathlib import Path
 from fedbucket.client import consent
 from fedbucket.client.comparisons import read_own_warnings
 from fedbucket.comparisons.site_calibration import warn_of_miscalibration
-from fedbucket.deployment.runtime.sites import open_agreed_site
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.baseline_checks import describe_failure, name_local_models, warn_of_failure
 from fedbucket.learners.results.made_up import require_real_study
@@ -18,6 +17,7 @@ from fedbucket.protocol.public import newest_model, read_settings
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.settings.retired import require_current_split
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
+from fedbucket.studies.evaluate.own_study import open_evaluator
 from fedbucket.table_models.sums.scale import warn_of_samples
 
 
@@ -64,11 +64,11 @@ def evaluate_global_model(
     if not newest_round or not kind.is_fitted(parent, newest_round):
         raise NotFound(f"{federation} in {parent.url}: no round has fitted the model yet, so nothing was learned")
 
-    site = open_agreed_site(settings, SiteAccess(client, folder, cache))
-    model = site.open_model(parent.read(str(keys.Model(federation, newest_round)), limit=ANY_SIZE))
+    evaluator = open_evaluator(settings, SiteAccess(client, folder, cache))
+    model = evaluator.open_model(parent.read(str(keys.Model(federation, newest_round)), limit=ANY_SIZE))
     is_fitted_on_all_rows = settings.uses_sums and settings.table is not None and not settings.table.holds_out_rows
     if is_fitted_on_all_rows:
-        in_sample = site.score_own_rows(model)
+        in_sample = evaluator.score_own_rows(model)
         if in_sample is None:
             raise TaskError(f"{client.data}: expected complete rows (for survival, with an event) to score, got none")
         study_notices = read_notices(kind.read_results(parent, newest_round))
@@ -82,38 +82,38 @@ def evaluate_global_model(
             notices=tuple(notice for notice in study_notices if notice.code == "miscalibrated"),
         )
 
-    federated_scores = site.score(model)  # None without held-out rows
-    calibration_by_site = {client.id: site.check_calibration(model)}
+    federated_scores = evaluator.score(model)  # None without held-out rows
+    calibration_by_site = {client.id: evaluator.check_calibration(model)}
     notices = warn_of_miscalibration(calibration_by_site, kind.calibration_remedy, with_figures=True)
     if not settings.uses_sums:
         is_running = not exists(parent, str(keys.Finished(federation)))
         notices += read_own_warnings(client, federation, is_running=is_running)
     local_scores = None
     if federated_scores:
-        local_model, _ = site.fit_rival(_find_initial_model(parent, settings))
+        local_model, _ = evaluator.fit_rival(_find_initial_model(parent, settings))
         if local_model is not None:
-            local_scores = site.score(local_model)
+            local_scores = evaluator.score(local_model)
     if federated_scores is None or local_scores is None:
         raise TaskError(
             f"{client.data}: expected training rows and held-out rows, which the evaluation needs. A task returns them "
             "for the split 'validation'; for a table, run `fedbucket check` on your client.toml"
         )
     notices += warn_of_shape_groups([federated_scores])
-    notices += site.list_similarity_notices()
-    constant_scores = site.score_constant()
+    notices += evaluator.list_similarity_notices()
+    constant_scores = evaluator.score_constant()
     failure = None if settings.uses_sums else describe_failure(local_scores, federated_scores, constant_scores)
     if failure is not None:
         notices.append(warn_of_failure(name_local_models([client.id]), failure))
         local_scores = Scores(rows=local_scores.rows, metrics={})
-    table_models = site.find_own_models()  # local-only trees and additive model; None without a large enough table
+    table_models = evaluator.find_own_models()  # local-only trees and additive model; None without a large enough table
     return ClientEvaluation(
         federation=federation,
         round=newest_round,
         federated=federated_scores,
         alone=local_scores,
-        alone_boosting=site.score_predictor(table_models.boosting) if table_models else None,
-        best_alone=site.score_predictor(table_models.better) if table_models else None,
+        alone_boosting=evaluator.score_predictor(table_models.boosting) if table_models else None,
+        best_alone=evaluator.score_predictor(table_models.better) if table_models else None,
         constant=constant_scores,
         # If the local-only models were fitted on a sample of the rows, warn of that too.
-        notices=(*notices, *warn_of_samples({client.id: site.sampled_share})),
+        notices=(*notices, *warn_of_samples({client.id: evaluator.sampled_share})),
     )

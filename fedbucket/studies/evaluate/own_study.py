@@ -1,15 +1,21 @@
 """Open a study so that a site can evaluate or personalise its model. Nothing is sent, and no budget is charged."""
 
 from pathlib import Path
+from typing import Any
 
 from fedbucket.client import consent
 from fedbucket.client.consortium.approvals import find_approval
 from fedbucket.client.consortium.approved_reading import with_study_reading
 from fedbucket.client.consortium.tasks import Installed, find_task
+from fedbucket.comparisons.evaluator import Evaluator
+from fedbucket.comparisons.evaluators.choice import evaluator_of
+from fedbucket.deployment.runtime.sites import find_installed_kind
+from fedbucket.learners.built_in import task_file
+from fedbucket.learners.site import SiteAccess
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.settings import Budget, ClientSettings, read_client
+from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings, read_client
 from fedbucket.protocol.stores import Store
 from fedbucket.reports.runs.client_buckets import open_federation
 from fedbucket.reports.runs.lookup import require_newest_model
@@ -64,3 +70,10 @@ def open_agreed_study(path: Path, name: str) -> tuple[Store, ClientSettings]:
         client = with_study_reading(client, read_settings(store, name))
     consent.check(client, name, read_settings(store, name))
     return store, client
+
+
+def open_evaluator(settings: FederationSettings, access: SiteAccess) -> Evaluator[Any]:
+    """Return the evaluator for the task in the client's agreement; raises ConsentRefused if there is none."""
+    agreement = consent.require_agreement(access.client, settings.name)
+    kind = find_installed_kind(settings, task_file(access.folder, agreement.task))
+    return evaluator_of(kind, kind.open_site(access))

@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from fedbucket.comparisons.evaluator import Evaluator
 from fedbucket.comparisons.personalization.personalized import Personalized, dump_personalized
-from fedbucket.deployment.runtime.sites import open_agreed_site
 from fedbucket.files import replacing
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.results.comparison import BEST_ALONE
 from fedbucket.learners.results.made_up import require_real_study
 from fedbucket.learners.results.scores import Scores
-from fedbucket.learners.site import Site, SiteAccess
+from fedbucket.learners.site import SiteAccess
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, NotFound, SettingsError, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
@@ -24,6 +24,7 @@ from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.lookup import require_newest_model
+from fedbucket.studies.evaluate.own_study import open_evaluator
 from fedbucket.wording import percent
 
 
@@ -96,30 +97,32 @@ def personalize(
     """
     require_personalizable(settings)
     require_current_split(settings)
-    site = open_agreed_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
-    personalized, runnable_model = site.personalize(global_model)
-    personalized_scores = site.score(runnable_model)
-    notices = tuple(site.list_similarity_notices())
+    evaluator = open_evaluator(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
+    personalized, runnable_model = evaluator.personalize(global_model)
+    personalized_scores = evaluator.score(runnable_model)
+    notices = tuple(evaluator.list_similarity_notices())
     if not personalized_scores:  # there are no held-out rows
-        file = dump_personalized(personalized, global_model, client.id, site.schema)
-        return Personalization(personalized, file, scores={}, sampled_share=site.sampled_share, data_notices=notices)
+        file = dump_personalized(personalized, global_model, client.id, evaluator.site.schema)
+        return Personalization(
+            personalized, file, scores={}, sampled_share=evaluator.sampled_share, data_notices=notices
+        )
 
-    refitted = site.refit_personalized(global_model)
-    file = dump_personalized(refitted or personalized, global_model, client.id, site.schema)
-    scores = _compare_models(site, global_model, personalized_scores)
-    return Personalization(personalized, file, scores, refitted, site.sampled_share, notices)
+    refitted = evaluator.refit_personalized(global_model)
+    file = dump_personalized(refitted or personalized, global_model, client.id, evaluator.site.schema)
+    scores = _compare_models(evaluator, global_model, personalized_scores)
+    return Personalization(personalized, file, scores, refitted, evaluator.sampled_share, notices)
 
 
-def _compare_models(site: Site[Any], global_model: bytes, personalized_scores: Scores) -> dict[str, Scores]:
+def _compare_models(evaluator: Evaluator[Any], global_model: bytes, personalized_scores: Scores) -> dict[str, Scores]:
     """Return the held-out scores of the global model, the personalised one and the best local-only one."""
-    federated_scores = site.score(site.open_model(global_model))
+    federated_scores = evaluator.score(evaluator.open_model(global_model))
     if not federated_scores:
         return {}
     scores = {"federated": federated_scores, "personalized": personalized_scores}
-    local_models = site.find_own_models()
+    local_models = evaluator.find_own_models()
     if local_models:
         # `better` is the additive model or the boosted trees, whichever won a cross-validation.
-        local_scores = site.score_predictor(local_models.better)
+        local_scores = evaluator.score_predictor(local_models.better)
         if local_scores is not None:
             scores[BEST_ALONE] = local_scores
     return scores

@@ -1,11 +1,8 @@
 """`AdditiveKind`, through which the rest of fedbucket fits, loads, personalizes and describes additive models."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import ClassVar
 
-import numpy as np
-
-from fedbucket.comparisons.baselines.additive import fit_without_noise
 from fedbucket.learners.kind import Description
 from fedbucket.learners.prediction.table_model import Predictor, TableModel
 from fedbucket.learners.results.names import Names
@@ -24,10 +21,6 @@ from fedbucket.table_models.stacking.stack import WEIGHTS, StackedTableModel, lo
 from fedbucket.table_models.sums.forecast import Forecast
 from fedbucket.table_models.sums.kind import SumKind
 from fedbucket.table_models.sums.learner import StudyParameters, SumLearner, study_of
-from fedbucket.tables.rows.columns import Columns
-
-if TYPE_CHECKING:
-    from fedbucket.table_models.sums.site import SumSite
 
 
 class AdditiveKind(SumKind):
@@ -67,16 +60,6 @@ class AdditiveKind(SumKind):
         if file.is_personalized and WEIGHTS in file.state:  # a stack: a weighted blend of several models
             return load_stack(file, source)
         return load_additive(file, source)
-
-    @classmethod
-    def personalize_model(cls, model: TableModel, own_rows: Any, site: str | None, person: str | None) -> TableModel:
-        from fedbucket.comparisons.personalization.stacking import personalize_on_table  # imports SciPy's optimizers
-
-        if site is not None:
-            model = model.at_site(site)
-        federated = model.predictor
-        assert isinstance(federated, AdditiveModel), "only a study's additive model is personalized here"
-        return personalize_on_table(federated, own_rows, person, federated.site or site)
 
     @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
@@ -140,12 +123,3 @@ class AdditiveKind(SumKind):
         if table.exposure_column is not None:
             text += f" The logarithm of {names.phrase(table.exposure_column)} was an offset, and had no curve."
         return text
-
-    def fit_without_noise(self, rows: Columns) -> AdditiveModel:
-        """Fit a comparison model. Every row counts fully, even if the study gives a person's k rows the weight 1/k."""
-        return fit_without_noise(self.table, Columns(rows.values, weights=np.ones(len(rows))))
-
-    def site_class(self) -> type["SumSite"]:
-        from fedbucket.comparisons.evaluators.additive import AdditiveSite
-
-        return AdditiveSite

@@ -6,10 +6,10 @@ categories. A *term* describes one column and its nodes, and the last term is th
 
 import math
 from dataclasses import dataclass, replace
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.learners.evaluation.figures import Evaluation
-from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.prediction.explanation import Explanation
 from fedbucket.learners.prediction.frames import open_as_file
 from fedbucket.learners.prediction.input_check import UsualShares
@@ -53,6 +53,9 @@ _GROUPS_HELD_OUT = Notice(
     "If many rows are alike, the evaluation describes only the held-out combinations, and its intervals are too "
     "narrow for all rows.",
 )
+
+# Named instead of imported, because `comparisons` lies above this package.
+_PERSONALIZE = "fedbucket.comparisons.personalization.stacking:personalize_on_table"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -101,8 +104,9 @@ class AdditiveTableModel(TableModel):
     def personalize(self, own_rows: Any, site: str | None = None, *, person: str | None = None) -> TableModel:
         self.require_fitted("the model")
         with open_as_file(own_rows, "own_rows") as path:
+            federated = self.predictor if site is None else self.at_site(site).predictor
             source = with_reading(path, self.reading_version)
-            personalized = kind_named(self.table.model).personalize_model(self, source, site, person)
+            personalized: TableModel = resolve_name(_PERSONALIZE)(federated, source, person, federated.site or site)
         return replace(personalized, reading_version=self.reading_version)
 
     @property

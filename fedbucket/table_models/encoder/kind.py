@@ -3,9 +3,8 @@
 import math
 from collections.abc import Mapping
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
-from fedbucket.comparisons.baselines.encoder import fit_baseline
 from fedbucket.learners.kind import Description
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.names import Names
@@ -24,9 +23,6 @@ from fedbucket.table_models.sums.kind import SumKind
 from fedbucket.table_models.sums.learner import StudyParameters
 from fedbucket.tables.rows.columns import Columns
 
-if TYPE_CHECKING:
-    from fedbucket.table_models.sums.site import SumSite
-
 # Above this value of noise_sd × classes / rows, the measured accuracy was at least 0.09 lower than the pooled model's.
 _MAX_RELATIVE_NOISE = 0.02
 
@@ -34,6 +30,7 @@ _MAX_RELATIVE_NOISE = 0.02
 class EncoderKind(SumKind):
     """A linear classifier of images or texts. Sites need torch for the encoder, and the parent does not."""
 
+    site_class = "table_models.encoder.site:EncoderSite"
     needs_torch = True
     needs_complete_rows = True
     default_rounds = 25
@@ -97,14 +94,6 @@ class EncoderKind(SumKind):
         results = super().read_results(store, round_)
         # Repeat the forecast's warning of excess noise in the results.
         return results | store_notices([*self._warn_of_noise(), *read_notices(results)])
-
-    def fit_without_noise(self, rows: Columns) -> Head | None:
-        return fit_baseline(self.table, rows)
-
-    def site_class(self) -> type["SumSite"]:
-        from fedbucket.table_models.encoder.site import EncoderSite
-
-        return EncoderSite
 
     def get_threads(self) -> int:
         import torch

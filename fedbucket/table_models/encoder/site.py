@@ -19,7 +19,7 @@ from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.table_models.encoder.cache import EmbeddingCache
 from fedbucket.table_models.encoder.embedder import LIBRARIES, REPORTED_ROWS, Embedder, find_unreadable
 from fedbucket.table_models.encoder.files import read_pinned, read_tokenizer
-from fedbucket.table_models.encoder.head import embedded_rows, encoder_of
+from fedbucket.table_models.encoder.head import encoder_of
 from fedbucket.table_models.encoder.own_copy import locate_own_copy
 from fedbucket.table_models.encoder.scripts import warn_of_script
 from fedbucket.table_models.sums.kind import SumKind
@@ -61,7 +61,6 @@ class EncoderSite(SumSite):
         self._table_reader = self._sums
         self._sums = _EmbeddedSums(access, self._find_source, self._embed_split)
         self._num_downloads = 0
-        self._test_sets: dict[str, Columns] = {}
 
     def load_pretrained(self) -> None:
         self._embedder.load_network()
@@ -111,15 +110,6 @@ class EncoderSite(SumSite):
             return [f"the rounds cannot run on this machine: {error}"]
         return []
 
-    def list_scored_rows(self, test: str | None) -> Iterator[Columns]:
-        if test is None:
-            yield embedded_rows(self.table, self.split.held_out)
-            return
-        if test not in self._test_sets:
-            (rows,) = super().list_scored_rows(test)  # a table in memory has only one part
-            self._test_sets[test] = embedded_rows(self.table, self._embed(rows, test))
-        yield self._test_sets[test]
-
     def _list_summed_rows(self) -> Iterator[Columns]:
         """Yield the training rows that a round would sum. Callers only count them, so they are not embedded."""
         rows = self._read_split().training
@@ -161,7 +151,7 @@ class EncoderSite(SumSite):
         # determines both its split and its embedding.
         source = self.source
         split = self._read_split(source)
-        rows = self._embed(join_columns([split.training, split.held_out]), source)
+        rows = self.embed(join_columns([split.training, split.held_out]), source)
         # `join_columns` drops the rows' person ids, so add them again.
         if split.training.persons is not None and split.held_out.persons is not None:
             rows = replace(rows, persons=np.concatenate([split.training.persons, split.held_out.persons]))
@@ -175,7 +165,8 @@ class EncoderSite(SumSite):
         is_held_out = (np.arange(len(rows)) >= training_count) & is_embedded
         return replace(split, training=rows.take(~is_held_out), held_out=rows.take(is_held_out))
 
-    def _embed(self, rows: Columns, source: str) -> Columns:
+    def embed(self, rows: Columns, source: str) -> Columns:
+        """Return rows of the table `source`, with each text or path replaced by its embedding."""
         column = self._encoder.column
         embeddings = self._embedder.embed(rows.values[column].tolist(), _images_of(source), self._save_if_due)
         return replace(rows, values={**rows.values, column: embeddings})

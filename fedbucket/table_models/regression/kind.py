@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -36,13 +36,11 @@ from fedbucket.table_models.sums.row_flow import read_flow
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-if TYPE_CHECKING:
-    from fedbucket.table_models.sums.site import SumSite
-
 
 class RegressionKind(SumKind):
     """A study whose result is a table of coefficients with standard errors. It uses all rows with complete values."""
 
+    site_class = "table_models.regression.site:RegressionSite"
     holds_out_rows = False
     needs_complete_rows = True
     stored_models: ClassVar[Mapping[str, type[TableModel]]] = {"regression": RegressionTableModel}
@@ -171,8 +169,3 @@ class RegressionKind(SumKind):
 
     def list_required_columns(self) -> list[str]:
         return Design(self.table).required_columns
-
-    def site_class(self) -> type["SumSite"]:
-        from fedbucket.table_models.regression.site import RegressionSite
-
-        return RegressionSite

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -41,7 +41,6 @@ from fedbucket.table_models.sums.learner import (
     StudyParameters,
     SumLearner,
     count_fitted_rounds,
-    run_in_memory,
     study_of,
 )
 from fedbucket.table_models.sums.min_rows import SplitBy, list_numbers
@@ -49,13 +48,9 @@ from fedbucket.table_models.sums.missed_rounds import read_missing_sites
 from fedbucket.table_models.sums.per_site import PerSiteLearner, read_sites
 from fedbucket.table_models.sums.row_changes import have_rows_changed
 from fedbucket.table_models.sums.row_flow import FlowCountingLearner, read_flow
-from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.wording import ranges, series
-
-if TYPE_CHECKING:
-    from fedbucket.learners.site import SiteAccess
-    from fedbucket.table_models.sums.site import SumSite
 
 _RECONSTRUCTION = Notice(
     "reconstruction",
@@ -78,6 +73,7 @@ class SumKind(ModelKind):
             them again.
     """
 
+    site_class = "table_models.sums.site:SumSite"
     needs_complete_rows: ClassVar[bool] = False
     counts_own_rows: ClassVar[bool] = False
     result_fields: ClassVar[tuple[str, ...]] = ("evaluation", *ModelKind.result_fields)
@@ -337,15 +333,6 @@ class SumKind(ModelKind):
         predictor = cls.read_predictor(file.table, file.state)
         return TableModel(predictor, file.privacy, is_fitted=count_fitted_rounds(file.state) > 0)
 
-    def fit_without_noise(self, rows: Columns) -> Predictor | None:
-        """Fit a comparison model to rows in memory, without differential privacy; None if the kind has none."""
-        study = StudyParameters(self.table, self.settings.rounds, rows=max(len(rows), 1), noise_sd=0.0)
-        learner = self.make_learner(study)
-        unweighted = Columns(rows.values, np.ones(len(rows)))
-        no_rows = rows.take(slice(0))
-        state = run_in_memory(learner, Split(training=unweighted, held_out=no_rows))
-        return self.read_predictor(self.table, state)
-
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         """Label training rows with their client, if the model's sums depend on the site.
 
@@ -388,16 +375,6 @@ class SumKind(ModelKind):
     def count_summed_rows(self, rows: Columns) -> int:
         """Return how many of the rows enter a sum."""
         return len(self.usable_rows(self.table, rows))
-
-    def open_site(self, access: "SiteAccess") -> "SumSite":
-        self.load_task()  # only refuses a custom task
-        return self.site_class()(self, access)
-
-    def site_class(self) -> type["SumSite"]:
-        """Return this kind's `Site` class. The import is lazy, because the parent's package has no client code."""
-        from fedbucket.table_models.sums.site import SumSite
-
-        return SumSite
 
     def load_task(self) -> None:
         """Load nothing, because the model is built in; raises TaskError if a custom task was given."""

@@ -19,6 +19,7 @@ from fedbucket.client.data import client_source
 from fedbucket.client.holdout_key import derive_holdout_key, derive_partition_key
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import BUILT_IN, task_mismatch
+from fedbucket.learners.counted_rows import CountedRows
 from fedbucket.protocol.errors import NotFound, TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
@@ -26,7 +27,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.protocol.sums import SUM
 from fedbucket.protocol.weights import layout
-from fedbucket.table_models.sums.min_rows import CountedRows, count_persons, list_cells
+from fedbucket.table_models.sums.min_rows import count_persons, list_cells
 from fedbucket.table_models.sums.plans import learner_of, sum_kind_of
 from fedbucket.table_models.sums.scale import find_block_obstacle, judge_size
 from fedbucket.tables.blocks.plan import RowPlan

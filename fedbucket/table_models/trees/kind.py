@@ -3,8 +3,6 @@
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-import numpy as np
-
 from fedbucket.learners.kind import Description
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.names import Names
@@ -13,13 +11,12 @@ from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.stores import Store
-from fedbucket.protocol.sums import State, Total
+from fedbucket.protocol.sums import State
 from fedbucket.table_models.sums.kind import SumKind
 from fedbucket.table_models.sums.learner import StudyParameters
 from fedbucket.table_models.trees.learner import TreesLearner
 from fedbucket.table_models.trees.model import BoostedTrees, read_schedule
 from fedbucket.table_models.trees.table_model import TreesTableModel, load_trees
-from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.wording import series
 
 RECONSTRUCTION = Notice(
@@ -28,7 +25,6 @@ RECONSTRUCTION = Notice(
     "From their exact sums the coordinator can reconstruct single rows, with inputs and label. Neither secure "
     "aggregation nor min_rows prevents that.",
 )
-_VALIDATION_STRIDE = 10  # every tenth row of a baseline is used for early stopping, the same share as in scikit-learn
 
 
 class TreesKind(SumKind):
@@ -79,17 +75,3 @@ class TreesKind(SumKind):
                 table["sites"] = f"possibly without {series(absent)}"
                 table["notes"].append(f"The losses of some rounds are without {series(absent)}.")
         return results | store_notices([RECONSTRUCTION, *read_notices(results)])
-
-    def fit_without_noise(self, rows: Columns) -> BoostedTrees:
-        """Fit the federated algorithm to rows in memory. A tenth of the rows is set aside for early stopping."""
-        row_numbers = np.arange(1, len(rows) + 1)
-        is_held_out = row_numbers % _VALIDATION_STRIDE == 0
-        split = Split(training=rows.take(~is_held_out), held_out=rows.take(is_held_out))
-        learner = TreesLearner(StudyParameters(self.table, self.settings.rounds, len(rows), noise_sd=0.0))
-        state = learner.initial_state()
-        for round_, planned in enumerate(learner.plan):
-            # Skip the final evaluation rounds. The fitting rounds measure the held-out loss for early stopping.
-            if not planned.held_out:
-                total = Total(learner.row_sum(round_, state, split), noise_sd=0.0)
-                state = learner.advance(round_, state, total)
-        return BoostedTrees.from_state(self.table, learner.schedule, state)

@@ -5,7 +5,7 @@ The predictions to validate come from a fitted model, from a column, or from a p
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedbucket.learners.kind import Description
 from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
@@ -44,9 +44,6 @@ from fedbucket.table_models.validation.presentation import TOO_NARROW, ignores_p
 from fedbucket.table_models.validation.results import ValidationResults
 from fedbucket.tables.rows.columns import Columns
 
-if TYPE_CHECKING:
-    from fedbucket.table_models.sums.site import SumSite
-
 MODEL_FILE = "validated.safetensors"
 """The file of the model to validate, beside federation.toml. The settings *pin* this model by its SHA-256."""
 
@@ -54,6 +51,7 @@ MODEL_FILE = "validated.safetensors"
 class ValidationKind(ReportKind):
     """Compares given predictions with the outcomes of all included rows."""
 
+    site_class = "table_models.validation.site:ValidationSite"
     result_name = "the results of a validation"
     needs_complete_rows = True
     result_fields = ("validation", "row_flow", "tables")
@@ -216,11 +214,6 @@ class ValidationKind(ReportKind):
 
     def list_required_columns(self) -> list[str]:
         return list_required(section_of(self.table))
-
-    def site_class(self) -> type["SumSite"]:
-        from fedbucket.table_models.validation.site import ValidationSite
-
-        return ValidationSite
 
     def list_clipped_columns(self) -> list[str]:
         return list(self.table.features)

@@ -6,8 +6,9 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from fedbucket.comparisons.cross_validation import split_folds
 from fedbucket.comparisons.personalization.networks.adaptation import personalize_module
-from fedbucket.comparisons.personalization.personalized import UNCHANGED, split_folds
+from fedbucket.comparisons.personalization.personalized import UNCHANGED
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate
 from fedbucket.networks.pytorch.task import task_of
 from fedbucket.networks.pytorch.weights import arrays_of

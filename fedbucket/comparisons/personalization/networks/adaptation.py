@@ -17,9 +17,10 @@ from torch.utils.data import Dataset, Subset
 from fedbucket.comparisons.baselines.networks.folds import Fold
 from fedbucket.comparisons.baselines.networks.rival_steps import USUAL_RATE, RivalSetup
 from fedbucket.comparisons.baselines.networks.rivals import is_large_model
+from fedbucket.comparisons.cross_validation import Indices, split_folds
 from fedbucket.comparisons.personalization.networks.fine_tuning import fine_tune
 from fedbucket.comparisons.personalization.networks.recalibration import recalibrate
-from fedbucket.comparisons.personalization.personalized import UNCHANGED, Indices, Personalized, split_folds
+from fedbucket.comparisons.personalization.personalized import UNCHANGED, Personalized
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.measures import compute_measures, total_batches

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from fedbucket.comparisons.personalization.personalized import NOT_COVERED
 from fedbucket.files import private_scratch, require_replaceable
 from fedbucket.networks.pytorch.peft.peft_base import (
     build_plain_base,
@@ -32,7 +31,7 @@ from fedbucket.networks.tasks.normalisation import GROUPS
 from fedbucket.output_kinds import NOTHING, read_json_object
 from fedbucket.protocol import system
 from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.model_file import PERSONALIZED, PRIVACY
+from fedbucket.protocol.model_file import NOT_COVERED, PERSONALIZED, PRIVACY
 from fedbucket.protocol.settings.train import BatchNormChoice
 from fedbucket.protocol.weights import layout
 from fedbucket.scratch import staging_folder

@@ -11,13 +11,13 @@ import click
 from fedbucket.client import consent
 from fedbucket.client.holdout_key import derive_holdout_key
 from fedbucket.client.started_reading import with_exact_reading, with_reading_version, with_started_reading
-from fedbucket.comparisons.personalization.personalized import NOT_COVERED
 from fedbucket.files import private_scratch
 from fedbucket.learners.results.comparison import BEST_ALONE
 from fedbucket.learners.results.personalization import judge_personalization, tabulate_personalization
 from fedbucket.learners.results.scores import gains
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.model_file import NOT_COVERED
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import FINAL
 from fedbucket.protocol.readings import read_model_reading

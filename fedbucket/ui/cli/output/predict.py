@@ -9,11 +9,11 @@ from pathlib import Path
 import click
 
 from fedbucket.client.data import client_source, data_source
-from fedbucket.comparisons.personalization.personalized import NOT_COVERED
 from fedbucket.files import private_scratch, replacing, require_replaceable
 from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.table_model import AVERAGE_SITE_CODES, TableModel
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError
+from fedbucket.protocol.model_file import NOT_COVERED
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.promise import omit_repeated_unit
 from fedbucket.protocol.settings import read_client
