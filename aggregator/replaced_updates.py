@@ -7,7 +7,8 @@ model has the weights of the last completed round.
 from contextlib import suppress
 
 from fedbucket.aggregator.frozen import find_frozen, freeze_record
-from fedbucket.aggregator.next_model import commit, open_member, read_last_outcome
+from fedbucket.aggregator.next_model import commit
+from fedbucket.aggregator.round_inputs import open_member, read_last_outcome
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import AlreadyExists, CohortUnreadable, NotFound, Refused

@@ -11,9 +11,9 @@ the open round, so that stop ends the wait only if the missing shares cannot com
 from collections.abc import Sequence
 
 from fedbucket.aggregator.frozen import Frozen, find_frozen, freeze_record
-from fedbucket.aggregator.next_model import read_last_outcome
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.replaced_updates import as_discarded
+from fedbucket.aggregator.round_inputs import read_last_outcome
 from fedbucket.aggregator.studies import has_departed
 from fedbucket.aggregator.unmasking import (
     compute_outcome,

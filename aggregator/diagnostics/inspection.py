@@ -12,8 +12,9 @@ from typing import Literal
 
 from fedbucket.aggregator.diagnostics.verify_cohort import find_discrepancies, find_ending_discrepancy
 from fedbucket.aggregator.diagnostics.void_rounds import VoidRound, list_void_rounds
-from fedbucket.aggregator.next_model import compute, is_result, open_member, open_state, read_pruned, read_summary
+from fedbucket.aggregator.next_model import compute, is_result, open_state, read_pruned, read_summary
 from fedbucket.aggregator.replaced_updates import as_discarded
+from fedbucket.aggregator.round_inputs import open_member
 from fedbucket.protocol import keys
 from fedbucket.protocol.attendance import read_turnout
 from fedbucket.protocol.consortium.liveness import Liveness

@@ -17,10 +17,10 @@ import numpy as np
 
 from benchmarks.printing import publish
 from benchmarks.tables.joining import explain_deviance, read_sites, run_rounds
+from fedbucket.learners.results.scores import RATIO
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.table_models.additive.evaluation import list_notices, read_evaluation
 from fedbucket.table_models.additive.model import AdditiveModel
-from fedbucket.table_models.evaluation.total_sums import RATIO
 from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 from fedbucket.tables.rows.holdout import HELD_OUT

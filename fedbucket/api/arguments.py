@@ -18,11 +18,11 @@ from typing import Any
 import numpy as np
 
 from fedbucket.api.run import Run
-from fedbucket.learners.kinds import list_request_classes, request_named
 from fedbucket.learners.prediction.table_model import reword_commands
 from fedbucket.protocol.errors import FedbucketError, RequestError
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.reports.runs.lookup import find_fitted_model
+from fedbucket.table_models.proposals.choice import list_request_classes, request_named
 from fedbucket.table_models.proposals.options import Option
 from fedbucket.table_models.proposals.request import ModelRequest
 from fedbucket.table_models.proposals.unsupported import NO_FORMULA, NO_OFFSET, NO_SPLINES, NO_WEIGHTS

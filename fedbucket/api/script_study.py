@@ -16,6 +16,7 @@ from fedbucket.protocol.masking.cost import warn_of_many_masked_sites
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, check_identifier
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
+from fedbucket.protocol.shell import format_command
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create.exact_updates import read_local_epochs
@@ -27,7 +28,6 @@ from fedbucket.studies.create.external import (
 from fedbucket.studies.create.protection import DEFAULT_EPSILON
 from fedbucket.studies.propose.script_study_text import list_script_fields, list_script_notices
 from fedbucket.studies.propose.trial_text import drop_default_warning
-from fedbucket.ui.cli.brief import format_command
 from fedbucket.wording import count
 
 

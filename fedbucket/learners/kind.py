@@ -176,6 +176,16 @@ class ModelKind(ABC):
         """
 
     @classmethod
+    def load_with_task(cls, weights: bytes, task: TaskCode, table: Table | None) -> Any:
+        """Return the task's own model with the weights of a file, as `fedbucket.load` does."""
+        raise TaskError("expected a PyTorch or NumPy task")
+
+    @classmethod
+    def load_for_rows(cls, file: TableModelFile, weights: bytes, task: Path) -> "TableModel":
+        """Return a custom task's model of a table, which predicts raw rows. `weights` is the content of `file`."""
+        raise TaskError(f"{task}: only a PyTorch task can predict raw rows: use fedbucket.load(FILE, TASK)")
+
+    @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
         """Raise SettingsError if the table has more columns and categories than this kind can fit."""
         return

@@ -1,21 +1,18 @@
-"""The registry of the kinds of model. Each kind has a folder beside this file, and entries in the tables below.
+"""The registry of the kinds of model. Each kind has a folder in `networks` or `table_models`, and entries below.
 
+Classes are named by their paths below `fedbucket`, and imported on first use, so that this package imports no model.
 A *request class* defines a kind's options for `fedbucket new`, and proposes a study from their values.
 """
 
 from collections.abc import Mapping
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from fedbucket.learners.kind import ModelKind, TaskCode
 from fedbucket.learners.task_detection import is_array_task
-from fedbucket.networks.tasks.kind import TaskKind
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings
-
-if TYPE_CHECKING:
-    from fedbucket.table_models.proposals.request import ModelRequest
 
 KINDS: Mapping[str, str] = {
     "additive": "table_models.additive.kind:AdditiveKind",
@@ -29,12 +26,13 @@ KINDS: Mapping[str, str] = {
     "logistic": "networks.pytorch.kind:NeuralKind",
     "linear": "networks.pytorch.kind:NeuralKind",
     "mlp": "networks.pytorch.kind:NeuralKind",
+    "any task": "networks.tasks.kind:TaskKind",
     "pytorch task": "networks.pytorch.kind:NeuralKind",
     "numpy task": "networks.arrays.kind:ArrayKind",
     "external": "networks.external.kind:ExternalKind",
     "rehearsal": "comparisons.rehearsals.kind:RehearsalKind",
 }
-"""The class of each value of `table.model` and of each kind of task. It is imported on first use."""
+"""The class of each value of `table.model` and of each kind of task."""
 
 REQUESTS: Mapping[str, str] = {
     "glm": "table_models.regression.planning.proposal:RegressionRequest",
@@ -45,7 +43,6 @@ REQUESTS: Mapping[str, str] = {
     "encoder": "table_models.encoder.proposal:EncoderRequest",
 }
 """The request class of each value of `table.model` that has its own options. The help lists them in this order."""
-_DEFAULT_REQUEST = "table_models.proposals.prediction:PredictionRequest"
 
 
 def kind_named(name: str) -> type[ModelKind]:
@@ -55,23 +52,10 @@ def kind_named(name: str) -> type[ModelKind]:
     return cast(type[ModelKind], resolve_name(f"fedbucket.{KINDS[name]}"))
 
 
-def request_named(model: str | None) -> type["ModelRequest"]:
-    """Return the request class for a value of `table.model`. None selects the default model."""
-    name = _DEFAULT_REQUEST if model is None else REQUESTS.get(model, _DEFAULT_REQUEST)
-    return cast(type["ModelRequest"], resolve_name(f"fedbucket.{name}"))
-
-
-def list_request_classes() -> tuple[type["ModelRequest"], ...]:
-    """Return the distinct request classes, with the default model's class first."""
-    default_class = request_named(None)
-    other_classes = [request_named(model) for model in REQUESTS]
-    return tuple(dict.fromkeys([default_class, *other_classes]))
-
-
-def kind_of_task(task: TaskCode) -> type[TaskKind]:
+def kind_of_task(task: TaskCode) -> type[ModelKind]:
     """Return the kind of a task's file or functions, without running them."""
     name = "numpy task" if is_array_task(task) else "pytorch task"
-    return cast(type[TaskKind], kind_named(name))
+    return kind_named(name)
 
 
 def task_needs_torch(task: Path) -> bool:
@@ -96,5 +80,5 @@ def kind_of(settings: FederationSettings, task: TaskCode | None = None) -> Model
         if table_decides:
             return kind_named(settings.table.model)(settings, task)
     if task is None:
-        return TaskKind(settings)
+        return kind_named("any task")(settings)
     return kind_of_task(task)(settings, task)

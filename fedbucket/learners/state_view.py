@@ -11,6 +11,8 @@ A state maps stored names to arrays. A view declares a field for each name, and 
 A tensor is looked up when its field is read, so a view may declare tensors that only some studies have.
 """
 
+import numpy as np
+
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.encoding import Floats
 
@@ -41,3 +43,8 @@ class Scalar:
 
     def __get__(self, view: StateView, owner: type) -> float:
         return float(view.tensors[self._name][self._index])
+
+
+def pad(values: Floats, size: int) -> Floats:
+    """Return `values` extended to `size` by repeating the last one."""
+    return np.concatenate([values, np.full(size - len(values), values[-1])])

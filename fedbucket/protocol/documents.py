@@ -12,7 +12,7 @@ from fedbucket.protocol.errors import InvalidDocument, NotFound
 from fedbucket.protocol.visible import escape_invisible
 
 if TYPE_CHECKING:
-    from fedbucket.protocol.stores import Store
+    from fedbucket.protocol.stores.protocol import Store
 
 _MAX_PROBLEMS = 1000  # above this number of problems, an error gives only their count
 _MAX_QUOTED = 80  # characters of a value in a message

@@ -55,10 +55,8 @@ Each message states what was expected, what was found, and what to do.
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from fedbucket.protocol.stores.retries import Fault
+from fedbucket.protocol.faults import Fault
 
 
 class FedbucketError(Exception):
@@ -299,7 +297,7 @@ class LoginFailed(FedbucketError):
         is_from_service: whether a token service has itself answered with a transient error, and not a proxy.
     """
 
-    def __init__(self, fault: "Fault", *, is_from_service: bool = False) -> None:
+    def __init__(self, fault: Fault, *, is_from_service: bool = False) -> None:
         super().__init__(fault.code)
         self.fault = fault
         self.is_from_service = is_from_service

@@ -11,6 +11,7 @@ from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts
 from fedbucket.protocol.sums import FIT, State
 from fedbucket.protocol.weights import layout
 
@@ -93,7 +94,7 @@ def read_model_file(data: bytes, source: str) -> TableModelFile | None:
     if TABLE not in metadata:
         return None
     table = Table.from_bytes(metadata[TABLE].encode(), source)
-    mistakes = list(table.contradictions())
+    mistakes = list(find_conflicts(table))
     if mistakes:
         raise InvalidTensorFile(f"{source}: its schema is not valid: {'; '.join(mistakes)}")
     privacy = metadata.get(PRIVACY, "").replace(_STORED_PHRASE, _SHOWN_PHRASE)

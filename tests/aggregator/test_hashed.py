@@ -10,7 +10,7 @@ import pytest
 
 from fedbucket.aggregator import hashed
 from fedbucket.aggregator.hashed import HashedObject
-from fedbucket.aggregator.next_model import open_member
+from fedbucket.aggregator.round_inputs import open_member
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import StoreError, VersionMismatch
 from fedbucket.protocol.records import StoredUpdate

@@ -25,8 +25,8 @@ import fedbucket
 from fedbucket.api.arguments import list_options
 from fedbucket.api.creation import ModelOptions
 from fedbucket.api.study import DelayedStream
-from fedbucket.learners.kinds import list_request_classes
 from fedbucket.protocol.errors import FedbucketError
+from fedbucket.table_models.proposals.choice import list_request_classes
 from tests.support.studies.member_folders import run as command
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")]

@@ -14,7 +14,7 @@ from functools import partial
 
 import pytest
 
-from fedbucket.aggregator.next_model import read_outcome
+from fedbucket.aggregator.round_inputs import read_outcome
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.deployment.self_hosted.client_loop import Participation

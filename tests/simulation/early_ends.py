@@ -11,7 +11,8 @@ from random import Random
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.diagnostics import inspection
-from fedbucket.aggregator.next_model import read_outcome, read_summary
+from fedbucket.aggregator.next_model import read_summary
+from fedbucket.aggregator.round_inputs import read_outcome
 from fedbucket.aggregator.stopping import finish_stopped
 from fedbucket.client.consortium import relay
 from fedbucket.client.consortium.deciding import record_withdrawal

@@ -10,16 +10,37 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from fedbucket.api.connect.downloads import ModelDownloads
 from fedbucket.api.connect.gradient_function import Gradients
+from fedbucket.api.connect.gradient_probe import GradientProbe
 from fedbucket.api.connect.gradients import DEFAULT_BATCH_SIZE, take_step
+from fedbucket.api.connect.metrics import Measure
+from fedbucket.api.connect.pytorch import ModuleTrainer
 from fedbucket.api.connect.trees import Arrays
 from fedbucket.api.connect.weights import GlobalModel
+from fedbucket.client.assignment import Learn
 from fedbucket.client.privacy.noise import system_uniforms
+from fedbucket.protocol.settings import FederationSettings
 
-if TYPE_CHECKING:
-    from fedbucket.api.connect.connection import Connection
+
+class RoundSender(Protocol):
+    """What a round needs of its `Connection`, which documents each member."""
+
+    trainer: ModuleTrainer
+    gradient_probe: GradientProbe
+    _downloads: ModelDownloads
+
+    def _await_settings(self) -> FederationSettings: ...
+
+    def submit(
+        self, number: int, model_sha256: str, weights: Mapping[str, Any], *, metrics: Mapping[str, Any] | None = None
+    ) -> bool: ...
+
+    def submit_step(
+        self, round_: Round, learn: Learn, metrics: Mapping[str, Any] | None, measure: Measure | None = None
+    ) -> bool: ...
 
 
 @dataclass(frozen=True)
@@ -34,7 +55,7 @@ class Round(GlobalModel):
     """
 
     total: int
-    connection: "Connection" = field(repr=False)
+    connection: RoundSender = field(repr=False)
 
     @property
     def weights(self) -> Arrays:

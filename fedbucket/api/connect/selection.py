@@ -19,7 +19,7 @@ from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import ConsentRefused, NotFound, SettingsError, UpgradeNeeded
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
-from fedbucket.protocol.settings.external import EXTERNAL
+from fedbucket.protocol.settings.federation_fields import EXTERNAL
 from fedbucket.protocol.settings.reading import read_toml
 from fedbucket.protocol.stores import Store, exists
 from fedbucket.wording import join_first_few

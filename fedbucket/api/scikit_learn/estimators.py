@@ -20,13 +20,13 @@ from fedbucket.api.creation import AllColumns, new
 from fedbucket.api.result import Result
 from fedbucket.api.scikit_learn.estimator_state import dump_attributes, restore_attributes
 from fedbucket.api.study import warn_caller, warn_of
-from fedbucket.learners.kinds import request_named
 from fedbucket.learners.prediction.frames import frame_blocks, read_site_column
 from fedbucket.learners.prediction.site_column import find_client
 from fedbucket.learners.prediction.table_model import TableModel, list_site_warnings
 from fedbucket.protocol.errors import SettingsError, TaskError, UnusableInput
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.runs.table_models import find_table_model
+from fedbucket.table_models.proposals.choice import request_named
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING

@@ -13,7 +13,7 @@ from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, TaskError
 from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.settings import FederationSettings, Sha256
-from fedbucket.protocol.settings.external import EXTERNAL
+from fedbucket.protocol.settings.federation_fields import EXTERNAL
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.task_files import read_task_files
 

@@ -19,8 +19,8 @@ from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_bins import GRID, MIN_PROBABILITY, RiskBins, expit, place_edges
 from fedbucket.learners.evaluation.state import EvaluationState
 from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
-from fedbucket.table_models.sums.learner import State, Total
-from fedbucket.table_models.sums.ranges import pad
+from fedbucket.learners.state_view import pad
+from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 # The largest number of bin edges, with and without privacy noise.

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from fedbucket.learners.kind import TaskCode
 from fedbucket.learners.prediction.table_model import TableModel
-from fedbucket.networks.pytorch.on_tables.dense import DenseTableModel, load_dense
+from fedbucket.networks.pytorch.on_tables.table_model import DenseTableModel, load_dense
 from fedbucket.networks.tasks.code import approved_digest
 from fedbucket.networks.tasks.kind import TaskKind
 from fedbucket.protocol import shell

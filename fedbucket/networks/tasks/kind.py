@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fedbucket.learners.kind import Description, ModelKind, TaskCode
+from fedbucket.learners.kind import Description, ModelKind
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.exhibits import Axis, Exhibit, Figure, LinePlot, Point, Series
 from fedbucket.learners.results.flow_results import count_absences, describe_flow, read_absences
@@ -37,7 +37,6 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.outsiders import read_outsiders
 from fedbucket.protocol.privacy.earlier_training import warn_of_continued_training
 from fedbucket.protocol.public import BASE, final_reason, make_buffer_metadata, open_model
-from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.private_score import count_training_rounds
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.sums import State, SumRound, Total
@@ -175,16 +174,6 @@ class TaskKind(ModelKind):
     @classmethod
     def load(cls, file: TableModelFile, source: str) -> TableModel:
         raise TaskError(f"{source} is not a table model: load it with fedbucket.load(FILE, TASK)")
-
-    @classmethod
-    def load_with_task(cls, weights: bytes, task: TaskCode, table: Table | None) -> Any:
-        """Return the task's own model with the weights of a file, as `fedbucket.load` does."""
-        raise TaskError("expected a PyTorch or NumPy task")
-
-    @classmethod
-    def load_for_rows(cls, file: TableModelFile, weights: bytes, task: Path) -> TableModel:
-        """Return a custom task's model of a table, which predicts raw rows. `weights` is the content of `file`."""
-        raise TaskError(f"{task}: only a PyTorch task can predict raw rows: use fedbucket.load(FILE, TASK)")
 
     def load_task(self) -> object:
         raise TaskError(f"{self.settings.name} needs a task: name its file, or `table`")

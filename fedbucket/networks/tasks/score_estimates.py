@@ -23,10 +23,10 @@ from fedbucket.learners.results.intervals import (
     estimate_from_sd,
     find_selection_factor,
 )
+from fedbucket.learners.results.scores import RATIO
 from fedbucket.networks.tasks.score_vectors import CLASS_WEIGHT, FAILED_WEIGHT, decode_risks, weigh_scores
 from fedbucket.protocol.scoring import CLASSES, COUNT, FAILED, FIRST_SCORE, ScoredRound, ScoreRecord, find_clamped_cells
 from fedbucket.protocol.sums import Total
-from fedbucket.table_models.evaluation.total_sums import RATIO
 
 OUT_OF_RANGE = "many values were outside the range from 0 to 1"
 MANY_FAILED = "scoring failed for too many held-out examples"

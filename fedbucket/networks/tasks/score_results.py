@@ -9,6 +9,7 @@ from fedbucket.learners.results.exhibits import CI, Row, Table
 from fedbucket.learners.results.flow_results import name_absentees
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.results.rounding import WITHHELD, describe_count, format_ratio
+from fedbucket.learners.results.scores import RATIO
 from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.networks.tasks.score_estimates import MANY_FAILED, OUT_OF_RANGE, PrivateScore, estimate_score
@@ -17,7 +18,6 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.scoring import read_score_record
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.private_score import SCORING_ROUNDS
-from fedbucket.table_models.evaluation.total_sums import RATIO
 from fedbucket.wording import capitalize_first, label, series
 
 PRIVATE_SCORE = "private_score"  # the field of summary.json

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from fedbucket.learners.evaluation.risk_bins import place_edges
 from fedbucket.learners.evaluation.risk_sums import RiskCounts, RiskSums, read_risk_counts
 from fedbucket.learners.results.intervals import estimate_from_sd
+from fedbucket.learners.state_view import pad
 from fedbucket.protocol.scoring import (
     CLASS_CELLS,
     CLASSES,
@@ -27,7 +28,6 @@ from fedbucket.protocol.scoring import (
 )
 from fedbucket.protocol.settings.private_score import SCORING_ROUNDS
 from fedbucket.protocol.sums import State, Total
-from fedbucket.table_models.sums.ranges import pad
 from fedbucket.tables.rows.encoding import Floats
 
 # Shares of the squared norm. The count and the scores divide the rest equally.

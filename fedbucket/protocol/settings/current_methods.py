@@ -12,7 +12,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from fedbucket.protocol.settings.content import delete_setting, find_setting, is_private, set_defaults, uses_sums
-from fedbucket.protocol.settings.external import EXTERNAL
+from fedbucket.protocol.settings.federation_fields import EXTERNAL
 from fedbucket.protocol.settings.self_tuning import TUNING_VERSION
 from fedbucket.protocol.settings.tables.models import (
     CLASS_LEVEL_METHOD,
@@ -30,6 +30,7 @@ from fedbucket.protocol.settings.tables.regression import (
     WITHHOLDING_VERSION,
     needs_site_penalty,
 )
+from fedbucket.protocol.settings.tables.rules import count_range_rounds
 from fedbucket.protocol.settings.tables.table import Numeric, Table
 from fedbucket.protocol.settings.tables.validation import UNCLIPPED_VERSION
 
@@ -167,6 +168,6 @@ def _parse_table(section: Mapping[str, Any]) -> Table | None:
 
 def _learns_a_range(table: Table) -> bool:
     if table.is_regression:
-        return table.range_rounds > 0
+        return count_range_rounds(table) > 0
     lacks_range = any(isinstance(column, Numeric) and not column.range for column in table.columns.values())
     return table.entry.learns_ranges and lacks_range

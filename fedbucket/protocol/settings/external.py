@@ -1,18 +1,14 @@
 """The rules of `trainer = "external"`, where each client trains and submits its updates from its own script."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.federation import FederationSettings
+from fedbucket.protocol.settings.federation_fields import EXTERNAL, FederationFields
 
-EXTERNAL = "external"
-"""The value of `trainer` in federation.toml, and of `task` in a client's agreement to such a federation."""
 INITIAL_WEIGHTS = "initial.safetensors"
 """The file beside federation.toml from which such a federation starts."""
 
 
-def list_external_conflicts(settings: "FederationSettings") -> Iterator[str]:
+def list_external_conflicts(settings: FederationFields) -> Iterator[str]:
     """Yield the settings that conflict with an external trainer, whose training fedbucket does not control."""
     trainer = f'trainer = "{EXTERNAL}"'
     if settings.protects_persons:

@@ -1,26 +1,23 @@
 """The rules of `metrics.private_score`, with which a study's last rounds score its final model, covered by ε."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
+from fedbucket.protocol.settings.federation_fields import FederationFields
 from fedbucket.protocol.settings.self_tuning import MIN_TUNED_ROUNDS
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.federation import FederationSettings
 
 SCORING_ROUNDS = 4
 MAX_SCORES = 16
 _MIN_ROUNDS = SCORING_ROUNDS + 2  # one finds the clip norm, and one takes a step
 
 
-def count_training_rounds(settings: "FederationSettings") -> int:
+def count_training_rounds(settings: FederationFields) -> int:
     """Return the number of rounds before any scoring rounds."""
     if settings.metrics.private_score:
         return settings.rounds - SCORING_ROUNDS
     return settings.rounds
 
 
-def list_score_conflicts(settings: "FederationSettings") -> Iterator[str]:
+def list_score_conflicts(settings: FederationFields) -> Iterator[str]:
     """Yield the conflicts of `metrics.private_score` and `metrics.scores`."""
     names = settings.metrics.scores
     if not settings.metrics.private_score:
@@ -35,7 +32,7 @@ def list_score_conflicts(settings: "FederationSettings") -> Iterator[str]:
         yield f"metrics.scores: expected at most {MAX_SCORES} names, each once"
 
 
-def _explain_no_tuning(settings: "FederationSettings") -> str:
+def _explain_no_tuning(settings: FederationFields) -> str:
     if not settings.uses_dp:
         return "this one has no ε: set epsilon"
     if settings.uses_sums:

@@ -9,15 +9,13 @@ import math
 from collections.abc import Iterator, Mapping
 from decimal import ROUND_CEILING, Context
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.privacy.sampled_loss import calibrate_sampled, choose_coarse_interval, pld_epsilon
+from fedbucket.protocol.settings.federation_fields import FederationFields
 from fedbucket.protocol.settings.privacy import OrnsteinUhlenbeckPrivacy
 from fedbucket.protocol.settings.secure_aggregation import min_honest_clients
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.federation import FederationSettings
 
 CALIBRATED = ("noise_multiplier", "epsilon_if_masks_fail")
 """The settings in [privacy] that follow from the others."""
@@ -35,7 +33,7 @@ _UNSAMPLED_MU = 0.0
 _calibrate_sampled = lru_cache(calibrate_sampled)  # proposing a study repeats this call for each quorum that it tries
 
 
-def find_sampled_privacy(settings: "FederationSettings") -> OrnsteinUhlenbeckPrivacy | None:
+def find_sampled_privacy(settings: FederationFields) -> OrnsteinUhlenbeckPrivacy | None:
     """Return the [privacy] section if the rounds are sampled, and otherwise None."""
     privacy = settings.privacy
     if isinstance(privacy, OrnsteinUhlenbeckPrivacy) and privacy.sampling_probability is not None:
@@ -43,7 +41,7 @@ def find_sampled_privacy(settings: "FederationSettings") -> OrnsteinUhlenbeckPri
     return None
 
 
-def list_sampling_conflicts(settings: "FederationSettings") -> Iterator[str]:
+def list_sampling_conflicts(settings: FederationFields) -> Iterator[str]:
     """Yield the settings for which the accounting of sampled rounds does not hold. This needs no accountant."""
     privacy = find_sampled_privacy(settings)
     if privacy is None:
@@ -66,7 +64,7 @@ def list_sampling_conflicts(settings: "FederationSettings") -> Iterator[str]:
         yield f"privacy.epsilon_if_masks_fail: is required with {setting} and secure aggregation"
 
 
-def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, masks_fail: bool = False) -> float:
+def compute_sampled_epsilon(settings: FederationFields, delta: float, *, masks_fail: bool = False) -> float:
     """Return the ε of all sampled rounds at `delta`, from the noise multiplier that the settings state."""
     privacy = find_sampled_privacy(settings)
     assert privacy is not None, "the rounds are sampled"
@@ -78,7 +76,7 @@ def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, mas
     return pld_epsilon(_UNSAMPLED_MU, steps, delta)
 
 
-def calibrate_rounds(settings: "FederationSettings", share: float) -> dict[str, float]:
+def calibrate_rounds(settings: FederationFields, share: float) -> dict[str, float]:
     """Return the `CALIBRATED` settings that meet the ε of `settings`, for the sampling probability `share`.
 
     Raises:
@@ -94,7 +92,7 @@ def calibrate_rounds(settings: "FederationSettings", share: float) -> dict[str, 
     return calibrated
 
 
-def list_false_claims(settings: "FederationSettings") -> Iterator[str]:
+def list_false_claims(settings: FederationFields) -> Iterator[str]:
     """Yield a message for each ε that the settings understate, according to the accountant."""
     privacy = find_sampled_privacy(settings)
     if privacy is None:
@@ -114,7 +112,7 @@ def list_false_claims(settings: "FederationSettings") -> Iterator[str]:
             )
 
 
-def list_stale_figures(settings: "FederationSettings") -> Iterator[str]:
+def list_stale_figures(settings: FederationFields) -> Iterator[str]:
     """Yield each `CALIBRATED` setting that is clearly larger than the other settings need, as after an edit."""
     privacy = find_sampled_privacy(settings)
     if privacy is None:
@@ -153,7 +151,7 @@ def without_proposed_share(content: Mapping[str, Any], source: str) -> Mapping[s
 
 
 def _compute_unmasked_epsilon(
-    settings: "FederationSettings", sampling_probability: float, multiplier: float, delta: float
+    settings: FederationFields, sampling_probability: float, multiplier: float, delta: float
 ) -> float:
     """Return the ε of all rounds if secure aggregation fails, so that only a client's own share of the noise counts."""
     secure = settings.secure_aggregation

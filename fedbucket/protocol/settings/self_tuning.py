@@ -1,14 +1,12 @@
 """The rules of `strategy.self_tuning`: which settings it needs, and when a new study uses it."""
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings.federation_fields import FederationFields
 from fedbucket.protocol.settings.strategy import FedAdaptive
 from fedbucket.wording import series
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.federation import FederationSettings
 
 SELF_TUNING = "strategy.self_tuning"
 TUNING_VERSION = 2  # of new studies
@@ -54,13 +52,13 @@ def choose_first_rate(learning_rate: float, weights: int) -> float:
     return max(learning_rate, min(raised_rate, _MAX_RAISED_RATE))
 
 
-def has_current_tuning(settings: "FederationSettings") -> bool:
+def has_current_tuning(settings: FederationFields) -> bool:
     """Return whether a study tunes itself by today's method, so that a report can describe a stored one."""
     strategy = settings.strategy
     return isinstance(strategy, FedAdaptive) and strategy.self_tuning and strategy.tuning_version == TUNING_VERSION
 
 
-def can_fit_scales(settings: "FederationSettings") -> bool:
+def can_fit_scales(settings: FederationFields) -> bool:
     """Return whether a study's rounds may fit a `Standardize` layer (`protocol.scales`)."""
     if settings.has_growing_rates:
         return True
@@ -68,7 +66,7 @@ def can_fit_scales(settings: "FederationSettings") -> bool:
     return is_plain_task and settings.strategy.name == "fedavg"
 
 
-def has_fixed_tuning(settings: "FederationSettings") -> bool:
+def has_fixed_tuning(settings: FederationFields) -> bool:
     """Return whether a study takes one private step per round with FedAdam, but does not tune itself."""
     if settings.is_self_tuning or settings.uses_sums or not settings.protects_examples:
         return False
@@ -76,7 +74,7 @@ def has_fixed_tuning(settings: "FederationSettings") -> bool:
     return is_one_step and settings.strategy.name == "fedadam"
 
 
-def list_tuning_conflicts(settings: "FederationSettings") -> Iterator[str]:
+def list_tuning_conflicts(settings: FederationFields) -> Iterator[str]:
     """Yield the reasons why these settings cannot have self-tuning."""
     remedy = f"change it, or set {SELF_TUNING} = false"
     if settings.uses_sums:

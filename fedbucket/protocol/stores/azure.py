@@ -39,12 +39,13 @@ from requests import Session
 from urllib3.exceptions import HTTPError
 
 from fedbucket.protocol.errors import NotFound, StoreError
+from fedbucket.protocol.faults import Fault
 from fedbucket.protocol.settings.identity import AzureInAzure, GoogleInAzure
 from fedbucket.protocol.stores import azure_in_azure
 from fedbucket.protocol.stores.azure_login import DefaultLogin
 from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page, Protection, StoredVersion
 from fedbucket.protocol.stores.parts import PART, Ranged, Upload
-from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, WRONG_CLOCK, Fault, date_of
+from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, WRONG_CLOCK, date_of
 from fedbucket.protocol.stores.spool import Spool
 from fedbucket.protocol.stores.transport import stream_uploads
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emulator

@@ -23,6 +23,7 @@ from azure.identity import (
 from requests import RequestException, Response
 
 from fedbucket.protocol.errors import LoginFailed
+from fedbucket.protocol.faults import Fault
 from fedbucket.protocol.stores.login_faults import (
     UNEXPECTED_RESPONSE,
     find_outage,
@@ -32,7 +33,7 @@ from fedbucket.protocol.stores.login_faults import (
     refusal,
 )
 from fedbucket.protocol.stores.network_faults import list_causes
-from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, Fault
+from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ
 from fedbucket.protocol.stores.token_responses import check_token_response, read_json_object, require_fields
 from fedbucket.protocol.stores.transport import open_token_session
 

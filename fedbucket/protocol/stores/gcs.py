@@ -31,6 +31,7 @@ from google.cloud.storage.exceptions import DataCorruption, InvalidResponse
 from urllib3.exceptions import HTTPError
 
 from fedbucket.protocol.errors import StoreError, StoreUnavailable, VersionMismatch
+from fedbucket.protocol.faults import Fault
 from fedbucket.protocol.settings import AzureInGoogle
 from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page, Protection, StoredVersion
 from fedbucket.protocol.stores.google_login import (
@@ -41,16 +42,7 @@ from fedbucket.protocol.stores.google_login import (
 )
 from fedbucket.protocol.stores.login_faults import outage
 from fedbucket.protocol.stores.parts import PART, Ranged, Upload
-from fedbucket.protocol.stores.retries import (
-    CONNECT,
-    NO_RESPONSE,
-    OBJECT_HOLD,
-    READ,
-    REMEDIES,
-    RETENTIONS,
-    Fault,
-    date_of,
-)
+from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, OBJECT_HOLD, READ, REMEDIES, RETENTIONS, date_of
 from fedbucket.protocol.stores.token_responses import reporting_unreadable_responses
 from fedbucket.protocol.stores.transport import stream_uploads
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emulator

@@ -11,10 +11,10 @@ from google.auth.transport.requests import Request
 from google.oauth2.id_token import fetch_id_token_credentials
 
 from fedbucket.protocol.errors import LoginFailed
+from fedbucket.protocol.faults import Fault
 from fedbucket.protocol.stores.entra_exchange import AUDIENCE, NO_GOOGLE_TOKEN, FederatedCredential
 from fedbucket.protocol.stores.google_login import open_token_transport
 from fedbucket.protocol.stores.login_faults import UNEXPECTED_RESPONSE, find_outage, outage, refusal
-from fedbucket.protocol.stores.retries import Fault
 
 
 class GoogleInAzureCredential(FederatedCredential):

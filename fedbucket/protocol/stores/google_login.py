@@ -16,6 +16,7 @@ from google.auth.transport.requests import Request
 from requests import Response
 
 from fedbucket.protocol.errors import LoginFailed
+from fedbucket.protocol.faults import Fault
 from fedbucket.protocol.stores.login_faults import (
     UNEXPECTED_RESPONSE,
     find_outage,
@@ -23,7 +24,7 @@ from fedbucket.protocol.stores.login_faults import (
     outage,
     refusal,
 )
-from fedbucket.protocol.stores.retries import REMEDIES, WRONG_CLOCK, Fault
+from fedbucket.protocol.stores.retries import REMEDIES, WRONG_CLOCK
 from fedbucket.protocol.stores.token_responses import check_token_response, read_json_object, require_fields
 from fedbucket.protocol.stores.transport import open_token_session
 

@@ -15,8 +15,9 @@ from subprocess import TimeoutExpired
 from urllib3.exceptions import HTTPError
 
 from fedbucket.protocol.errors import LoginFailed
+from fedbucket.protocol.faults import Fault
 from fedbucket.protocol.stores.network_faults import explain_network_fault, list_causes
-from fedbucket.protocol.stores.retries import NO_RESPONSE, Fault
+from fedbucket.protocol.stores.retries import NO_RESPONSE
 
 UNEXPECTED_RESPONSE = "an unexpected response"
 TRANSIENT_CODES = re.compile(

@@ -38,10 +38,11 @@ from dateutil.parser import ParserError  # type: ignore[import-untyped]
 from urllib3.exceptions import HTTPError
 
 from fedbucket.protocol.errors import AccessDenied, AlreadyExists, StoreError, VersionMismatch
+from fedbucket.protocol.faults import Fault
 from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page, Protection, StoredVersion
 from fedbucket.protocol.stores.network_faults import reject_proxy_page
 from fedbucket.protocol.stores.parts import Ranged, Upload
-from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, OBJECT_LOCK, READ, SMALL_BODY, Fault, date_of
+from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, OBJECT_LOCK, READ, SMALL_BODY, date_of
 from fedbucket.protocol.stores.s3_login import diagnose_login, reporting_stale_credentials, watch_token_services
 from fedbucket.protocol.stores.s3_renewal import confirming_sso_expiry, explain_expiry, watch_renewals
 from fedbucket.protocol.stores.spool import Spool

@@ -14,6 +14,7 @@ from botocore import exceptions
 from botocore.exceptions import ClientError, CredentialRetrievalError, SSOError, TokenRetrievalError
 
 from fedbucket.protocol.errors import LoginFailed
+from fedbucket.protocol.faults import Fault
 from fedbucket.protocol.stores.login_faults import (
     UNEXPECTED_RESPONSE,
     find_outage,
@@ -22,7 +23,6 @@ from fedbucket.protocol.stores.login_faults import (
     refusal,
 )
 from fedbucket.protocol.stores.network_faults import list_causes
-from fedbucket.protocol.stores.retries import Fault
 from fedbucket.protocol.stores.token_responses import check_token_response, require_fields
 
 _TOKEN_SERVICES = ("sts", "sso", "sso-oidc", "signin")

@@ -7,8 +7,8 @@ coordinator an *answer* with the shares that are needed to remove the masks from
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from fedbucket.aggregator.next_model import read_last_outcome, read_outcome
 from fedbucket.aggregator.read_cache import ReadCache
+from fedbucket.aggregator.round_inputs import read_last_outcome, read_outcome
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import CohortUnreadable
 from fedbucket.protocol.records import Cohort, Outcome, Summary

@@ -19,6 +19,7 @@ import numpy as np
 
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.protocol.settings import Category
+from fedbucket.protocol.settings.tables.rules import count_range_rounds
 from fedbucket.protocol.sums import FIT, PAIRS, SumRound
 from fedbucket.table_models.additive.amounts.amount_evaluation import AmountEvaluationSums
 from fedbucket.table_models.additive.amounts.amount_rounds import AmountRounds
@@ -125,7 +126,9 @@ class AdditiveLearner(SumLearner):
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         """All rounds, in the order that the module's docstring gives."""
-        range_shares = self._ranges.shares[: self.study.table.range_rounds]  # all, or none without numeric columns
+        range_shares = self._ranges.shares[
+            : count_range_rounds(self.study.table)
+        ]  # all, or none without numeric columns
         rounds = [SumRound("ranges", self._ranges.size, share) for share in range_shares]
         if self._amounts:
             rounds += self._amounts.before_fit

@@ -7,13 +7,15 @@ which `term.nodes` is one column's slice. The estimated counts are called `mass`
 
 import numpy as np
 
+from fedbucket.learners.evaluation.noised_counts import denoise_counts
 from fedbucket.learners.prediction.hidden_ranges import ZERO_WIDTH
+from fedbucket.learners.state_view import pad
 from fedbucket.protocol.settings import Category
 from fedbucket.table_models.additive.nodes import KNOTS, Term
 from fedbucket.table_models.additive.state import AdditiveState
-from fedbucket.table_models.sums.distribution import Distribution, denoise_counts, occupied_span
+from fedbucket.table_models.sums.distribution import Distribution, occupied_span
 from fedbucket.table_models.sums.learner import State, Total
-from fedbucket.table_models.sums.ranges import TARGET_WEIGHT, pad
+from fedbucket.table_models.sums.ranges import TARGET_WEIGHT
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 

@@ -105,6 +105,7 @@ class AdditiveTableModel(TableModel):
         self.require_fitted("the model")
         with open_as_file(own_rows, "own_rows") as path:
             federated = self.predictor if site is None else self.at_site(site).predictor
+            assert isinstance(federated, AdditiveModel), "only a study's additive model is personalized here"
             source = with_reading(path, self.reading_version)
             personalized: TableModel = resolve_name(_PERSONALIZE)(federated, source, person, federated.site or site)
         return replace(personalized, reading_version=self.reading_version)

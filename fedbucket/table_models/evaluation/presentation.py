@@ -20,6 +20,7 @@ from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.outsiders import outsiders_in
 from fedbucket.learners.results.partial import describe_sites, qualify_data, qualify_result, read_missing
 from fedbucket.learners.results.rounding import WITHHELD, describe_count, format_ratio, format_share, format_significant
+from fedbucket.learners.results.scores import RATIO
 from fedbucket.learners.results.stored_notices import read_notices
 from fedbucket.learners.results.stored_tables import parse_field, tables_in, tabulate_estimates
 from fedbucket.learners.results.study import Answer, StudyResult
@@ -28,7 +29,7 @@ from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.table_models.evaluation.column_effects import Effect, PairEffect, SiteEffect
 from fedbucket.table_models.evaluation.effect_figures import present_effects, present_pairs, present_sites
 from fedbucket.table_models.evaluation.effect_tables import tabulate_effects
-from fedbucket.table_models.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
+from fedbucket.table_models.evaluation.total_sums import SHARE_ABOVE_CAP
 from fedbucket.wording import SPACE, capitalize_first, label
 
 _CALIBRATION_AXIS_ENDS = (0.05, 0.1, 0.2, 0.5)  # if all risks are low, the axes end at one of these instead of at 1

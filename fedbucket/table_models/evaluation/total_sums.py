@@ -10,9 +10,9 @@ import numpy as np
 
 from fedbucket.learners.evaluation.figures import TOO_FEW, Capping, Evaluation, gather_metrics
 from fedbucket.learners.results.intervals import Estimate, divide_sums, estimate_from_bounds, estimate_from_sd
+from fedbucket.learners.results.scores import RATIO
 from fedbucket.tables.rows.encoding import Floats
 
-RATIO = "predicted_over_observed"
 SHARE_ABOVE_CAP = "share_above_cap"
 WEIGHTS = np.sqrt([0.05, 0.3, 0.35, 0.1, 0.1, 0.1])  # one for each sum of `sum_totals`: the squares add up to 1
 _MIN_ROWS = 10

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Self
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.tables.rules import rules_of
 from fedbucket.table_models.proposals.options import FindModel, Option
 from fedbucket.table_models.sums.forecast import Forecast
 from fedbucket.tables.dictionaries.entries import Dictionary
@@ -178,7 +179,7 @@ class ModelRequest:
 
     def count_rounds(self, table: Table, is_private: bool) -> int:
         """Return the number of rounds for the new study's setting `rounds`."""
-        return table.entry.fixed_rounds(table) or kind_named(table.model).default_rounds
+        return rules_of(table).fixed_rounds(table) or kind_named(table.model).default_rounds
 
     @property
     def files(self) -> dict[str, bytes]:

@@ -10,6 +10,7 @@ from typing import Any
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.settings import Category, Table, validate
 from fedbucket.protocol.settings.tables.models import SECTIONS, allows_section
+from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts
 from fedbucket.table_models.proposals.defaults import ADDITIONS, TARGET_SETTINGS
 from fedbucket.tables.formats.normalising import level_key, match_name
 from fedbucket.tables.schema.levels import put_last
@@ -32,7 +33,7 @@ def build_table(content: Mapping[str, Any], fields: Mapping[str, str] | None = N
     """
     try:
         table = validate(Table, content, _SOURCE)
-        problems = list(table.contradictions())
+        problems = list(find_conflicts(table))
     except SettingsError as error:
         problems = error.problems
     if not problems:

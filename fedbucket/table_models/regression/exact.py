@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol.settings.tables.regression import WITHHOLDING_VERSION
-from fedbucket.protocol.settings.tables.regression_entries import MOMENT_ROUNDS
+from fedbucket.protocol.settings.tables.regression_rules import MOMENT_ROUNDS
 from fedbucket.protocol.sums import FIT, SumRound
 from fedbucket.table_models.regression import families
 from fedbucket.table_models.regression.cox import partial_likelihood

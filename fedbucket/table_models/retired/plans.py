@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from fedbucket.protocol.errors import RetiredStudy
 from fedbucket.protocol.settings.retired import LAST_RELEASE
+from fedbucket.protocol.settings.tables.rules import count_range_rounds
 from fedbucket.protocol.sums import FIT, SumRound
 from fedbucket.table_models.additive.nodes import count_outputs
 from fedbucket.table_models.regression.design import Design, packed_size
@@ -71,7 +72,7 @@ def plan_first_regression(study: StudyParameters) -> RetiredLearner:
     table = study.table
     design = Design(table)
     finder = RangeFinder(study, {name: design.numbers[name] for name in table.unscaled}, _RANGES_SHARE)
-    ranges = [SumRound("ranges", finder.size, share) for share in finder.shares[: table.range_rounds]]
+    ranges = [SumRound("ranges", finder.size, share) for share in finder.shares[: count_range_rounds(table)]]
     curves = [SumRound("curves", LifeTable(table).size, _CURVES_SHARE)] if table.survival else []
     remainder = 1 - sum(planned.share for planned in (*ranges, *curves))
 

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedbucket.learners.state_view import pad
 from fedbucket.protocol.settings import Category
 from fedbucket.table_models.statistics.state import StatisticsState
 from fedbucket.table_models.statistics.summaries import NumberSummary
 from fedbucket.table_models.sums.learner import State, StudyParameters, SumLearner
-from fedbucket.table_models.sums.ranges import pad
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 

@@ -16,6 +16,7 @@ from functools import cached_property
 import numpy as np
 
 from fedbucket.learners.results.intervals import estimate_from_bounds, estimate_from_sd
+from fedbucket.protocol.settings.tables.rules import count_extra_rounds
 from fedbucket.protocol.sums import SumRound
 from fedbucket.table_models.statistics.counter import HistogramLearner
 from fedbucket.table_models.statistics.edges import EQUAL_EDGES, agreed_edges, round_edges
@@ -61,7 +62,7 @@ class ExactStatisticsLearner(HistogramLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        search_rounds = self.study.table.exact_extra_rounds
+        search_rounds = count_extra_rounds(self.study.table, is_private=False)
         share = 1 / (search_rounds + 1)  # equal shares for the search rounds and the histogram round
         rounds = [SumRound("quantiles", self._search_end, share)] * search_rounds
         histogram_bins = len(self.groups) * sum(self._histogram_sizes)

@@ -10,6 +10,7 @@ from fedbucket.learners.results.intervals import Z
 from fedbucket.learners.results.rounding import format_margin
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.tables.rules import count_range_rounds
 from fedbucket.table_models.statistics.methods import choose_learner
 from fedbucket.table_models.sums.forecast import Forecast
 from fedbucket.table_models.sums.learner import study_of
@@ -76,7 +77,7 @@ def _list_remedies(settings: FederationSettings, table: Table) -> Iterator[str]:
     yield "twice the ε, which nearly halves them"
     if len(table.columns) > _FEW_COLUMNS:
         yield f"fewer than {len(table.columns)} columns"
-    if table.range_rounds:  # the rounds that learn missing ranges use part of the budget
+    if count_range_rounds(table):  # the rounds that learn missing ranges use part of the budget
         yield "an agreed range for every numeric column"
     if table.per_site:
         yield "no results per site"

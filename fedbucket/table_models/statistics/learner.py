@@ -8,6 +8,7 @@ from functools import cached_property
 
 import numpy as np
 
+from fedbucket.protocol.settings.tables.rules import count_range_rounds
 from fedbucket.protocol.sums import SumRound
 from fedbucket.table_models.statistics.counter import HistogramLearner, Histograms
 from fedbucket.table_models.statistics.edges import BINS, EQUAL_EDGES, agreed_edges, round_edges, split_full_bins
@@ -58,7 +59,7 @@ class StatisticsLearner(HistogramLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        shares = self._ranges.shares[: self.study.table.range_rounds]  # none if every range is agreed
+        shares = self._ranges.shares[: count_range_rounds(self.study.table)]  # none if every range is agreed
         range_rounds = [SumRound("ranges", self._ranges.size, share) for share in shares]
         histogram_round = SumRound("histograms", len(self.groups) * self._group_size, 1 - math.fsum(shares))
         return (*range_rounds, histogram_round)

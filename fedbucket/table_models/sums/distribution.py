@@ -12,13 +12,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fedbucket.learners.evaluation.noised_counts import MIN_MASS, MIN_NOISE_SD, SIGNIFICANT_SDS, denoise_counts
 from fedbucket.tables.rows.encoding import Floats
 
 _RUN_START_PRIOR = 0.01  # probability that an empty bin of a grid is followed by an occupied one
 _RUN_END_PRIOR = 0.3  # probability that an occupied bin is followed by an empty one
 _ZERO_PRIOR = 0.25  # probability that a column has exact zeros, which need no occupied neighbour
 _MIN_FALLBACK_OCCUPANCY = 0.1  # rows that are unaccounted for go to a bin only if it is this likely to be occupied
-_SIGNIFICANT_SDS = 3.0
 # Below this many rows per standard deviation of noise, a thin tail looks the same as empty bins.
 _MIN_ROWS_PER_NOISE = 40
 _SPREAD_WEIGHT = 0.4  # from 0 to 1: how strongly `Distribution.cuts` favours wide, sparse cells
@@ -26,8 +26,6 @@ _CUT_TOLERANCE = 0.3  # share of a bin by which a cut may move to reach a round 
 _RELATIVE_EXTENSIONS = np.array([0.5, 2.0])  # distances of new outer edges, as multiples of the known range's width
 _ABSOLUTE_EXTENSIONS = 10.0 ** np.arange(-2, 7)  # distances of new outer edges, if all known edges are near 0
 MAX_NEW_CELLS = 2 * len(_ABSOLUTE_EXTENSIONS)  # the most cells that one refinement adds outside its cuts
-_MIN_NOISE_SD = 1e-6  # in rows: stands in for no noise, so that one formula serves both cases
-_MIN_MASS = _MIN_NOISE_SD**2  # in rows: keeps estimates positive, and is negligible beside even the smallest noise
 _NEGLIGIBLE_ROWS = 0.01  # a tail with so little mass is negligible even without noise
 _CERTAIN_SDS = 10  # a count this many standard deviations from 0 leaves no doubt whether its bin is occupied
 _CANDIDATE_SIZES = 24  # the number of grid points in the log-uniform prior on an occupied bin's row count
@@ -77,13 +75,13 @@ class Distribution:
             counts: shape (k + 2,), noised: the rows below the first cut, between the cuts, and from the last one on.
             is_located: whether the edges are known to have the size of the values, even if they are tiny.
         """
-        noise_sd = max(noise_sd, _MIN_NOISE_SD)
+        noise_sd = max(noise_sd, MIN_NOISE_SD)
         count_below = counts[0]
         inner_counts = counts[1:-1]
         count_above = counts[-1]
 
         # Divide the cells at the new cuts, and rescale each bin's cells so that they add up to the bin's count.
-        expected = np.maximum(np.diff(self.rows_below(cuts)), _MIN_MASS)
+        expected = np.maximum(np.diff(self.rows_below(cuts)), MIN_MASS)
         edges = np.union1d(self.edges, cuts)
         cell_starts = edges[:-1]
         last_cut_before = np.searchsorted(cuts, cell_starts, side="right") - 1
@@ -101,10 +99,10 @@ class Distribution:
         else:
             extensions = (edges[-1] - edges[0]) * _RELATIVE_EXTENSIONS
         new_cells = len(extensions)
-        if count_below > _SIGNIFICANT_SDS * noise_sd:
+        if count_below > SIGNIFICANT_SDS * noise_sd:
             edges = np.append(edges[0] - extensions[::-1], edges)
             mass = np.append(np.full(new_cells, count_below / new_cells), mass)
-        if count_above > _SIGNIFICANT_SDS * noise_sd:
+        if count_above > SIGNIFICANT_SDS * noise_sd:
             edges = np.append(edges, edges[-1] + extensions)
             mass = np.append(mass, np.full(new_cells, count_above / new_cells))
         return _trim(edges, mass, noise_sd)
@@ -118,13 +116,13 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
         counts: the noised rows in each bin, shape (k,).
         rows: the approximate total number of rows.
     """
-    noise_sd = max(noise_sd, _MIN_NOISE_SD)
+    noise_sd = max(noise_sd, MIN_NOISE_SD)
     # Without an agreed range, the grid has a tiny bin that starts at 0. In practice, it holds only exact zeros.
     is_zero = grid[:-1] == 0
     occupancy = estimate_occupancy(counts, noise_sd, rows, is_zero)
     # Keep the bins that are more likely occupied than empty, and in any case the most probable bin.
     is_occupied = (occupancy > 0.5) | (occupancy == occupancy.max())
-    if counts[is_occupied].sum() < rows - _SIGNIFICANT_SDS * noise_sd:
+    if counts[is_occupied].sum() < rows - SIGNIFICANT_SDS * noise_sd:
         # Some rows are unaccounted for. The bin of zeros may be the only one kept so far, so also keep the most
         # probable of the other bins.
         candidates = np.where(is_zero, 0.0, occupancy)
@@ -143,21 +141,6 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
     return _trim(edges, mass[first : last + 1] + hidden, noise_sd)
 
 
-def denoise_counts(counts: Floats, expected: Floats, noise_sd: float) -> Floats:
-    """Return positive estimates of noised counts: the posterior mean under exponential priors with mean `expected`.
-
-    A count that is significant by itself is not shrunk by more than one standard deviation.
-    """
-    noise_sd = max(noise_sd, _MIN_NOISE_SD)
-    # The likelihood N(count, noise_sd²) times the prior exp(−x / expected) is proportional to a normal with the mean
-    # count − noise_sd² / expected. In units of the noise, the posterior is therefore N(centre, 1), truncated to x > 0.
-    centres = counts / noise_sd - noise_sd / np.maximum(expected, _MIN_MASS)
-    means_in_sds = np.array([_positive_normal_mean(centre) for centre in centres.tolist()])
-    posterior = noise_sd * means_in_sds
-    is_significant = counts > _SIGNIFICANT_SDS * noise_sd
-    return np.where(is_significant, np.maximum(posterior, counts - noise_sd), posterior)
-
-
 def occupied_span(counts: Floats, noise_sd: float) -> tuple[int, int]:
     """Return the indices of the first and the last occupied bin.
 
@@ -174,7 +157,7 @@ def occupied_span(counts: Floats, noise_sd: float) -> tuple[int, int]:
 
 
 def _count_leading_empty_bins(counts: Floats, noise_sd: float) -> int:
-    bin_threshold = _SIGNIFICANT_SDS * noise_sd
+    bin_threshold = SIGNIFICANT_SDS * noise_sd
     summed_bins = np.arange(1, len(counts) + 1)
     total_thresholds = bin_threshold * np.sqrt(summed_bins)  # the noise in a sum of n bins grows as √n
     is_significant = (counts > bin_threshold) | (np.cumsum(counts) > total_thresholds)
@@ -251,16 +234,6 @@ def _forward_backward(ratios: Floats) -> Floats:
     return np.asarray(posterior_odds / (1 + posterior_odds))
 
 
-def _positive_normal_mean(centre: float) -> float:
-    """Return the mean of N(centre, 1) truncated to the positive numbers."""
-    if centre < -20:  # the exact formula loses its digits to cancellation here, so use the asymptote
-        return -1 / centre
-    # centre + φ(centre) / Φ(centre), with the standard normal density φ and distribution function Φ.
-    twice_density = math.sqrt(2 / math.pi) * math.exp(-centre * centre / 2)
-    twice_cdf = math.erfc(-centre / math.sqrt(2))
-    return centre + twice_density / twice_cdf
-
-
 def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
     """Return the distribution without the outer cells whose mass is negligible."""
     undetectable_mass = max(noise_sd / 2, _NEGLIGIBLE_ROWS)
@@ -273,7 +246,7 @@ def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
     first, last = inner_cells[[0, -1]]
     kept_mass = mass[first : last + 1]
     kept_edges = edges[first : last + 2]  # n cells have n + 1 edges
-    return Distribution(kept_edges, np.maximum(kept_mass, _MIN_MASS))
+    return Distribution(kept_edges, np.maximum(kept_mass, MIN_MASS))
 
 
 def _cumulative(mass: Floats) -> Floats:

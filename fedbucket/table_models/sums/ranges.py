@@ -16,7 +16,7 @@ from functools import cache
 import numpy as np
 
 from fedbucket.learners.prediction.hidden_ranges import is_hidden
-from fedbucket.learners.state_view import StateView, TensorField
+from fedbucket.learners.state_view import StateView, TensorField, pad
 from fedbucket.protocol.settings import Date, Numeric
 from fedbucket.protocol.settings.tables.models import RANGE_SEARCH_MODELS
 from fedbucket.protocol.settings.tables.table import RANGE_ROUNDS
@@ -242,8 +242,3 @@ def within_agreed_range(column: Numeric | Date, values: Floats) -> Floats:
     if column.range is None:
         return values
     return np.clip(values, *range_ends(column))
-
-
-def pad(values: Floats, size: int) -> Floats:
-    """Return `values` extended to `size` by repeating the last one."""
-    return np.concatenate([values, np.full(size - len(values), values[-1])])

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.protocol.settings.tables.cohort import COMPARISONS, Criterion, bound_value
+from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts
 
 # The fields of `Criterion` that each operator sets.
 _BOUNDS = {
@@ -65,7 +66,7 @@ def with_criteria(table: Table, conditions: Sequence[str], kept: Mapping[str, Cr
     table = table.model_copy(update={"include": {**(kept or {}), **parse_criteria(table, conditions)}})
     if not conditions:
         return table
-    mistakes = list(table.contradictions())
+    mistakes = list(find_conflicts(table))
     if mistakes:
         raise RequestError("include", "; ".join(mistakes))
     return table

@@ -2,15 +2,13 @@
 
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
 
 import click
 
-from fedbucket.protocol import shell, system
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.shell import WIDTH
 from fedbucket.protocol.visible import escape_invisible
 
-WIDTH = 100  # columns
 _MAX_LINES = 3  # the headline and each field are cut off after this many lines
 
 
@@ -53,26 +51,6 @@ def format_summary(headline: str, fields: Mapping[str, str]) -> Iterator[str]:
     for name, value in fields.items():
         prefix = f"  {name.ljust(width)}  "
         yield from _shorten(value, first_indent=prefix, hanging_indent=" " * len(prefix))
-
-
-def format_command(prefix: str, words: Sequence[str]) -> list[str]:
-    """Return a shell command after a prefix such as "next: ", continued on further lines if it is long."""
-    if system.WINDOWS:  # its two shells continue a line in different ways
-        return [prefix + shell.join(words)]
-    parts = [shell.quote(words[0])]
-    for previous_word, word in pairwise(words):
-        if previous_word.startswith("--"):  # the word may be this option's value, so keep both on one line
-            parts[-1] += f" {shell.quote(word)}"
-        else:
-            parts.append(shell.quote(word))
-    lines = [prefix + parts[0]]
-    for part in parts[1:]:
-        if len(f"{lines[-1]} {part} \\") > WIDTH:
-            lines[-1] += " \\"
-            lines.append(f"  {part}")
-        else:
-            lines[-1] += f" {part}"
-    return lines
 
 
 def format_notices(notices: Iterable[Notice]) -> Iterator[str]:

@@ -13,6 +13,7 @@ from fedbucket.protocol.errors import FedbucketError, RequestError, StoreError
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings, flatten_settings
+from fedbucket.protocol.settings.tables.rules import rules_of
 from fedbucket.protocol.stores import Store
 from fedbucket.studies.members.membership import find_consortium
 from fedbucket.studies.propose.changes import parse_value
@@ -82,7 +83,7 @@ def _render_form(name: str, form_id: str, form: MultiDict[str, str], error: str 
         earlier=earlier,
         members=members,
         inputs=list_inputs(table),
-        has_fixed_rounds=table is not None and table.entry.fixed_rounds(table) is not None,
+        has_fixed_rounds=table is not None and rules_of(table).fixed_rounds(table) is not None,
         error=error,
     )
 

@@ -15,13 +15,13 @@ from typing import Any
 
 from werkzeug.datastructures import MultiDict
 
-from fedbucket.learners.kinds import request_named
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.settings import Category, Numeric, Table, validate
 from fedbucket.protocol.settings.current_methods import with_current_table
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.settings.tables.regression import AUTO
 from fedbucket.protocol.settings.tables.validation import Score
+from fedbucket.table_models.proposals.choice import request_named
 from fedbucket.table_models.proposals.defaults import (
     ADDITIONS,
     MECHANISM,

@@ -14,11 +14,13 @@ import pandas as pd
 import pytest
 
 from fedbucket.comparisons.baselines.additive import fit_sites_without_noise
+from fedbucket.learners.results.scores import RATIO
 from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts
 from fedbucket.reports.content.reader import read_findings
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.table_models.additive.kind import AdditiveKind
-from fedbucket.table_models.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
+from fedbucket.table_models.evaluation.total_sums import SHARE_ABOVE_CAP
 from fedbucket.table_models.sums.learner import StudyParameters, Total
 from fedbucket.table_models.sums.plans import learner_for
 from fedbucket.table_models.use.onnx_export import to_onnx
@@ -243,5 +245,5 @@ def test_pooled_baseline_has_site_effects():
     ],
 )
 def test_conflicting_settings_are_named(classes, settings, path):
-    (conflict,) = table_of(INPUTS, classes, **settings).contradictions()
+    (conflict,) = find_conflicts(table_of(INPUTS, classes, **settings))
     assert conflict.startswith(path)

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from benchmarks.training.encoders import NOISES, embedding_table, fit_and_measure
+from fedbucket.protocol.settings.tables.rules import count_extra_rounds
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.table_models.encoder import learner as head_learner
 from fedbucket.table_models.encoder.head import Head
@@ -46,7 +47,7 @@ def test_search_detects_unclipped_residuals(monkeypatch):
 @pytest.mark.parametrize("width", [24, UNWHITENED_WIDTH])
 def test_training_and_held_out_budget_shares_each_sum_to_one(width):
     plan = learner_of(width, classes=3, rounds=2).plan
-    assert len(plan) == 2 + embedding_table(width, 3).extra_rounds
+    assert len(plan) == 2 + count_extra_rounds(embedding_table(width, 3), is_private=True)
     for held_out in (False, True):
         shares = [planned.share for planned in plan if planned.held_out == held_out]
         assert sum(shares) == pytest.approx(1)

@@ -10,6 +10,7 @@ from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostin
 
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.protocol.errors import InvalidTensorFile, SettingsError, TaskError
+from fedbucket.protocol.settings.tables.rules import count_extra_rounds
 from fedbucket.table_models.sums.learner import StudyParameters
 from fedbucket.table_models.sums.plans import learner_for
 from fedbucket.table_models.trees import learner as learner_module
@@ -131,7 +132,7 @@ def test_a_threshold_is_found_at_any_scale(offset, unit):
 def test_no_upload_exceeds_two_million_numbers(columns, classes):
     table = tree_table(classes, {f"x{n}": NUMERIC for n in range(columns)}, method=2)
     plan = learner_for(StudyParameters(table, rounds=26, rows=1000, noise_sd=0.0)).plan
-    assert len(plan) == 26 + table.exact_extra_rounds == 30
+    assert len(plan) == 26 + count_extra_rounds(table, is_private=False) == 30
     assert max(planned.size for planned in plan) <= 2_000_000
 
 

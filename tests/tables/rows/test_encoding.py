@@ -13,6 +13,7 @@ from fedbucket.learners.built_in import task_file
 from fedbucket.networks.pytorch.task import load_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Table, read_federation, validate
+from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts
 from fedbucket.tables.rows.encoding import Rows, encoded_width, parse_level_indices, read_rows, select_held_out
 from tests.support.neural.modules import module_file
 
@@ -153,7 +154,7 @@ def test_the_built_in_task_needs_the_section(tmp_path: Path) -> None:
     ],
 )
 def test_a_section_that_contradicts_itself_is_refused_by_name(change: dict[str, Any], message: str) -> None:
-    problems = table(**change).contradictions()
+    problems = find_conflicts(table(**change))
     assert any(message in problem for problem in problems)
 
 

@@ -4,12 +4,9 @@ This is a NumPy version of the forward pass in `networks/pytorch/on_tables/table
 """
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedbucket.learners.prediction.table_model import TableModel, check_tensors
-from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.table_models.sums.learner import State
 from fedbucket.table_models.sums.link import predict_values
@@ -17,9 +14,6 @@ from fedbucket.table_models.sums.ranges import within_agreed_range
 from fedbucket.table_models.sums.softmax import class_probabilities
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats, encoded_width, range_ends
-
-if TYPE_CHECKING:
-    from fedbucket.learners.prediction.onnx_graph import Graph
 
 _HIDDEN_UNITS = 16
 
@@ -82,26 +76,6 @@ class DenseModel:
         low, high = range_ends(self.table.columns[self.table.target])
         unscaled = low + (scores + 1) * (high - low) / 2  # the model predicts on the scale −1 to 1
         return predict_values(self.table, unscaled, rows)  # applies settings such as `never_negative`
-
-
-@dataclass(frozen=True, eq=False, repr=False)
-class DenseTableModel(TableModel):
-    """The `TableModel` of `table.model = "logistic"`, `"linear"` and `"mlp"`."""
-
-    predictor: DenseModel
-
-    def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
-        from fedbucket.networks.pytorch.on_tables.onnx_scores import dense_scores  # imports onnx
-
-        return dense_scores(graph, self.predictor, parsed)
-
-
-def load_dense(file: TableModelFile, source: str) -> DenseTableModel:
-    """Return the model in a file; raises InvalidTensorFile if the file's tensors do not match `dense_shapes`."""
-    shapes = dense_shapes(file.table)
-    unexpected = {name: None for name in file.state if name not in shapes}  # None makes `check_tensors` reject them
-    check_tensors(file, {**shapes, **unexpected}, source)
-    return DenseTableModel(DenseModel.from_state(file.table, file.state), file.privacy, is_fitted=file.has_moved)
 
 
 def _count_inputs(column: Numeric | Category | Date) -> int:

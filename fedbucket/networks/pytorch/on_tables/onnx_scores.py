@@ -1,17 +1,13 @@
 """Export the forward pass of a logistic, linear or mlp table model (`dense.DenseModel`) to an ONNX graph."""
 
-from typing import TYPE_CHECKING
-
 from fedbucket.learners.prediction.onnx_graph import Graph
+from fedbucket.networks.pytorch.on_tables.dense import DenseModel
 from fedbucket.protocol.settings import Category, Date, Numeric
 from fedbucket.table_models.use.onnx_export import within_agreed_range
 from fedbucket.tables.rows.encoding import Floats, range_ends
 
-if TYPE_CHECKING:
-    from fedbucket.networks.pytorch.on_tables.dense import DenseModel
 
-
-def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> str:
+def dense_scores(graph: Graph, model: DenseModel, parsed: dict[str, str]) -> str:
     """Add the model's layers to `graph`, and return the name of their output: class logits or regression scores.
 
     Args:

@@ -6,19 +6,18 @@ output gradient. It cannot see the linear layers inside torch's attention functi
 
 import inspect
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
-if TYPE_CHECKING:
-    from fedbucket.networks.pytorch.per_example.layer_hooks import Taps
+from fedbucket.networks.pytorch.per_example.taps import LayerTaps
 
 _SIGNATURE = inspect.signature(functional.multi_head_attention_forward)
 
 
-def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor | None]:
+def multi_head_attention(taps: LayerTaps, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor | None]:
     """Compute `multi_head_attention_forward` for plain self-attention. Any other call is passed on to torch."""
     bound = _SIGNATURE.bind(*args, **kwargs)
     bound.apply_defaults()

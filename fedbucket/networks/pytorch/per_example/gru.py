@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -10,13 +9,11 @@ from torch.nn import functional
 
 from fedbucket.networks.pytorch.per_example.gradients import linear_gradient
 from fedbucket.networks.pytorch.per_example.recurrent import run_layers
-
-if TYPE_CHECKING:
-    from fedbucket.networks.pytorch.per_example.layer_hooks import Taps
+from fedbucket.networks.pytorch.per_example.taps import LayerTaps
 
 
 def gru(
-    taps: "Taps",
+    taps: LayerTaps,
     input: Tensor,  # noqa: A002 - torch's name
     hx: Tensor,
     weights: Sequence[Tensor],
@@ -34,7 +31,7 @@ def gru(
 
 
 def _run_direction(
-    taps: "Taps", sequence: Tensor, state: Sequence[Tensor], weights: Sequence[Tensor], has_biases: bool
+    taps: LayerTaps, sequence: Tensor, state: Sequence[Tensor], weights: Sequence[Tensor], has_biases: bool
 ) -> tuple[Tensor, Tensor]:
     """Run one direction of a layer, with time first. Return all outputs, and the last hidden state."""
     input_weight, hidden_weight, *biases = weights

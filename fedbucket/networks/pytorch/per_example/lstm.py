@@ -7,7 +7,6 @@ layer's input together give the per-example gradient of the layer's weight.
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -15,13 +14,11 @@ from torch.nn import functional
 
 from fedbucket.networks.pytorch.per_example.gradients import linear_gradient
 from fedbucket.networks.pytorch.per_example.recurrent import run_layers
-
-if TYPE_CHECKING:
-    from fedbucket.networks.pytorch.per_example.layer_hooks import Taps
+from fedbucket.networks.pytorch.per_example.taps import LayerTaps
 
 
 def lstm(
-    taps: "Taps",
+    taps: LayerTaps,
     input: Tensor,  # noqa: A002 - torch's name
     hx: tuple[Tensor, Tensor],
     weights: Sequence[Tensor],
@@ -40,7 +37,7 @@ def lstm(
 
 
 def _run_direction(
-    taps: "Taps", sequence: Tensor, state: Sequence[Tensor], weights: Sequence[Tensor], has_biases: bool
+    taps: LayerTaps, sequence: Tensor, state: Sequence[Tensor], weights: Sequence[Tensor], has_biases: bool
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Run one direction of a layer, with time first. Return all outputs, and the last hidden and cell state."""
     input_weight, hidden_weight, *optional = weights  # `optional`: two biases and a projection, if the layer has them

@@ -7,23 +7,18 @@ as the time at risk, is a column to which the expected amount is proportional.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from fedbucket.protocol.settings.tables.cohort import Criterion, bound_value
 from fedbucket.protocol.settings.tables.columns import Numeric
-from fedbucket.protocol.settings.tables.model_entry import ModelEntry
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.tables.table import Table
+from fedbucket.protocol.settings.tables.model_rules import ModelRules
+from fedbucket.protocol.settings.tables.table import Table
 
 # One round counts the amounts by order of magnitude, and two rounds set the overall scale of the predictions.
 _LOG_LINK_ROUNDS = 3
 _CLASS_LEVEL_ROUNDS = 2
 
 
-@dataclass(frozen=True)
-class AdditiveEntry(ModelEntry):
+class AdditiveRules(ModelRules):
     """The additive model, which has further rounds under the log link, and for classes under privacy."""
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:

@@ -2,16 +2,12 @@
 
 import re
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Sha256, Text, absent_unless_used
-from fedbucket.protocol.settings.tables.model_entry import ModelEntry
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.tables.table import Table
 
 MAX_WIDTH = 4096  # the maximum length of an embedding
 PREPARATION_ROUNDS = 2  # the rounds that centre and whiten the embeddings
@@ -59,18 +55,6 @@ class Encoder(Document):
             yield "prefix: applies only to texts"
         if sorted(self.sha256) != sorted(ENCODER_FILES[self.reads]):
             yield f"sha256: expected the digests of {', '.join(ENCODER_FILES[self.reads])}"
-
-
-class EncoderEntry(ModelEntry):
-    """A classifier on the embeddings of a pretrained encoder."""
-
-    def find_section_conflicts(self, table: "Table") -> Iterator[str]:
-        assert table.encoder is not None, "the table has this section"
-        if table.version == 1:
-            yield "table.encoder: needs table.version = 2"
-        if table.encoder.column in (*table.columns, *table.ignore, table.person):
-            yield f"table.encoder.column: expected a column with no other use, got {table.encoder.column!r}"
-        yield from (f"table.encoder.{mistake}" for mistake in table.encoder.contradictions())
 
 
 def is_hub_name(name: str) -> bool:

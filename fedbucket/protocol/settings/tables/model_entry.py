@@ -1,20 +1,10 @@
-"""`ModelEntry` describes one value of `table.model`: its section, its validation rules and its number of rounds.
-
-`settings.tables.models.MODELS` has one entry per model.
-"""
+"""`ModelEntry` describes one value of `table.model`. `settings.tables.models.MODELS` has one entry per model."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from fedbucket.protocol.documents import Document
-from fedbucket.protocol.settings.tables.columns import Category
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.federation import FederationSettings
-    from fedbucket.protocol.settings.tables.table import Table
 
 RANGE_ROUNDS = 3  # the first rounds, which locate each numeric column's values with successively finer histograms
 EVALUATION_ROUNDS = 2  # the last rounds, which score a prediction model on the held-out rows
@@ -23,7 +13,7 @@ MODEL_EPSILON = 4.0  # the default ε of a study that fits a model
 
 @dataclass(frozen=True)
 class ModelEntry:
-    """The properties of one value of `table.model`. A model with special rules or rounds has a subclass.
+    """The properties of one value of `table.model`.
 
     Attributes:
         tasks: the values of `table.task` that the model supports.
@@ -33,6 +23,7 @@ class ModelEntry:
             `rounds` and any rounds that learn ranges.
         has_privacy: whether the model can be fitted under differential privacy.
         is_report: whether the study publishes figures on all included rows, instead of a model.
+        is_regression: whether the result is a table of coefficients.
         section: the class of the model's required section `[table.NAME]`; None if it has no section.
         section_kept_by: the other values of `table.model` with which this section is allowed. For example, a
             statistics study may keep `[table.glm]`, to describe the rows that the regression would use.
@@ -49,6 +40,7 @@ class ModelEntry:
     other_rounds: int = 0
     has_privacy: bool = True
     is_report: bool = False
+    is_regression: bool = False
     section: type[Document] | None = None
     section_kept_by: tuple[str, ...] = ("statistics", "counts")
     is_descriptive: bool = False
@@ -56,26 +48,3 @@ class ModelEntry:
     groups_persons: bool = False
     oldest_method: int = 1
     default_epsilon: float = MODEL_EPSILON
-
-    def fixed_rounds(self, table: Table) -> int | None:
-        """Return the only value that the setting `rounds` may have; None if the user may choose it."""
-        return 1 if self.is_report else None
-
-    def count_range_rounds(self, table: Table) -> int:
-        """Return how many first rounds learn the distributions of numbers and dates."""
-        has_numbers = any(not isinstance(column, Category) for column in table.columns.values())
-        if self.learns_ranges and has_numbers:
-            return RANGE_ROUNDS
-        return 0
-
-    def count_extra_rounds(self, table: Table, is_private: bool) -> int:
-        """Return the number of rounds that a study has on top of the setting `rounds`."""
-        return self.count_range_rounds(table) + self.other_rounds
-
-    def find_section_conflicts(self, table: Table) -> Iterator[str]:
-        """Yield the conflicts of this model's section, given a valid target. Each message starts with a setting."""
-        yield from ()
-
-    def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
-        """Yield the conflicts with the settings outside `[table]`. Each message starts with a setting."""
-        yield from ()

@@ -1,6 +1,6 @@
-"""The registry of the values of `table.model`, each with its section, validation rules and number of rounds.
+"""The registry of the values of `table.model`, each with its section and its properties.
 
-`learners.kinds` maps the same names to the code that fits each model. `ModelEntry` describes the entries' fields.
+`rules` maps the same names to each model's special rules, and `learners.kinds` to the code that fits it.
 """
 
 from typing import TYPE_CHECKING, Literal
@@ -9,13 +9,10 @@ from pydantic import Field, create_model
 
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import absent_unless_used
-from fedbucket.protocol.settings.tables.amounts import AdditiveEntry
-from fedbucket.protocol.settings.tables.encoder import CALIBRATION_ROUNDS, PREPARATION_ROUNDS, Encoder, EncoderEntry
+from fedbucket.protocol.settings.tables.encoder import CALIBRATION_ROUNDS, PREPARATION_ROUNDS, Encoder
 from fedbucket.protocol.settings.tables.model_entry import EVALUATION_ROUNDS, ModelEntry
 from fedbucket.protocol.settings.tables.regression import Glm, Survival
-from fedbucket.protocol.settings.tables.regression_entries import GlmEntry, RegressionEntry, SurvivalEntry
-from fedbucket.protocol.settings.tables.statistics import StatisticsEntry
-from fedbucket.protocol.settings.tables.validation import Validation, ValidationEntry
+from fedbucket.protocol.settings.tables.validation import Validation
 
 NEWEST_METHOD = 2  # the highest value of `table.method` that changes every model from sums
 CLASS_LEVEL_METHOD = 3  # the one that adds level rounds to a private additive classifier
@@ -29,32 +26,34 @@ BINNING_ROUNDS = 2  # the rounds in which boosted trees find their bins
 _MARGINAL_ROUNDS = 1  # the round in which the additive model counts each input's marginal distribution
 
 MODELS: dict[str, ModelEntry] = {
-    "additive": AdditiveEntry(learns_ranges=True, other_rounds=_MARGINAL_ROUNDS + EVALUATION_ROUNDS),
+    "additive": ModelEntry(learns_ranges=True, other_rounds=_MARGINAL_ROUNDS + EVALUATION_ROUNDS),
     "logistic": ModelEntry(tasks=("classification",), uses_sums=False),
     "linear": ModelEntry(tasks=("regression",), uses_sums=False),
     "mlp": ModelEntry(uses_sums=False),
-    "statistics": StatisticsEntry(
+    "statistics": ModelEntry(
         learns_ranges=True, is_report=True, is_descriptive=True, default_epsilon=STATISTICS_EPSILON
     ),
     "counts": ModelEntry(
         is_report=True, is_descriptive=True, groups_persons=True, oldest_method=2, default_epsilon=COUNTS_EPSILON
     ),
-    "validation": ValidationEntry(
+    "validation": ModelEntry(
         is_report=True, section=Validation, section_kept_by=(), oldest_method=2, default_epsilon=VALIDATION_EPSILON
     ),
     "trees": ModelEntry(other_rounds=BINNING_ROUNDS + EVALUATION_ROUNDS, has_privacy=False),
-    "encoder": EncoderEntry(
+    "encoder": ModelEntry(
         tasks=("classification",),
         other_rounds=PREPARATION_ROUNDS + CALIBRATION_ROUNDS + EVALUATION_ROUNDS,
         section=Encoder,
         section_kept_by=("statistics",),
     ),
-    "glm": GlmEntry(section=Glm, uses_all_rows=True, groups_persons=True),
-    "survival": SurvivalEntry(tasks=("classification",), section=Survival, uses_all_rows=True, groups_persons=True),
+    "glm": ModelEntry(section=Glm, uses_all_rows=True, groups_persons=True, is_regression=True),
+    "survival": ModelEntry(
+        tasks=("classification",), section=Survival, uses_all_rows=True, groups_persons=True, is_regression=True
+    ),
 }
 SUM_MODELS = tuple(name for name, entry in MODELS.items() if entry.uses_sums)
 REPORTS = tuple(name for name, entry in MODELS.items() if entry.is_report)  # these publish figures, not a model
-REGRESSIONS = tuple(name for name, entry in MODELS.items() if isinstance(entry, RegressionEntry))
+REGRESSIONS = tuple(name for name, entry in MODELS.items() if entry.is_regression)
 SECTIONS = {name: entry.section for name, entry in MODELS.items() if entry.section is not None}
 
 if TYPE_CHECKING:

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.settings.federation_fields import FederationFields
 from fedbucket.protocol.settings.secure_aggregation import min_honest_clients
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.federation import FederationSettings
-    from fedbucket.protocol.settings.tables.table import Table
+from fedbucket.protocol.settings.tables.table import Table
 
 SCREENING_ROUNDS = 2  # the rounds that select which pairs of inputs get an interaction term
 MAX_INPUTS = 100  # screening all pairs of this many inputs takes an update of up to 10 MB
@@ -34,7 +31,7 @@ def can_have_pairs(table: Table) -> bool:
     return 2 <= len(table.features) <= MAX_INPUTS
 
 
-def count_pair_rounds(settings: FederationSettings) -> int:
+def count_pair_rounds(settings: FederationFields) -> int:
     """Return how many rounds screen and fit interactions; 0 for a study without them."""
     table = settings.table
     if table is None or not table.pairs or not can_have_pairs(table):
@@ -56,7 +53,7 @@ def find_pair_conflicts(table: Table) -> Iterator[str]:
         yield f"table.pairs: needs 2 to {MAX_INPUTS} inputs, and a number or two classes as the target: leave it out"
 
 
-def _estimate_noise_sd(settings: FederationSettings) -> float:
+def _estimate_noise_sd(settings: FederationFields) -> float:
     """Return the standard deviation of the noise in one sum over all clients, if that sum spent the whole budget."""
     guarantee = settings.guarantee
     secure = settings.secure_aggregation

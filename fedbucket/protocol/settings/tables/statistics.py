@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from fedbucket.protocol.settings.tables.columns import Category
-from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.tables.table import Table
+from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS
+from fedbucket.protocol.settings.tables.model_rules import ModelRules
+from fedbucket.protocol.settings.tables.table import Table
 
 QUANTILE_ROUNDS = 4  # the rounds in which exact statistics search for the quantiles, before the last round
 
 
-class StatisticsEntry(ModelEntry):
-    """The entry of a statistics study in `MODELS`.
+class StatisticsRules(ModelRules):
+    """The rules of a statistics study.
 
     With differential privacy, the first rounds estimate the ranges that the schema does not state. Without it, they
     search for the quantiles instead, unless the study uses the older method (`table.method = 1`).

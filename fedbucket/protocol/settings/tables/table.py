@@ -5,7 +5,6 @@ A *level* is one of the values of a categorical column, and an *exact* fit is on
 """
 
 import math
-from collections.abc import Iterator
 from typing import Any, Literal
 
 from pydantic import Field
@@ -25,12 +24,9 @@ from fedbucket.protocol.settings.tables.models import (
     ModelSections,
 )
 from fedbucket.protocol.settings.tables.regression import LEVEL_VERSION, Family, Glm, Survival, source_column
-from fedbucket.protocol.settings.tables.statistics import QUANTILE_ROUNDS
-from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts
 
 __all__ = [
     "NEWEST_METHOD",
-    "QUANTILE_ROUNDS",
     "RANGE_ROUNDS",
     "REGRESSIONS",
     "Category",
@@ -116,7 +112,7 @@ class Table(ModelSections):
 
     @property
     def entry(self) -> ModelEntry:
-        """The rules and rounds of the table's model."""
+        """The properties of the table's model."""
         return MODELS[self.model]
 
     @property
@@ -319,21 +315,6 @@ class Table(ModelSections):
         """Whether clients upload bounded sums over their rows (`protocol.sums`) instead of trained weights."""
         return self.entry.uses_sums
 
-    @property
-    def range_rounds(self) -> int:
-        """The number of initial rounds that learn the distributions of numbers and dates."""
-        return self.entry.count_range_rounds(self)
-
-    @property
-    def extra_rounds(self) -> int:
-        """The number of rounds that a federation with DP has on top of the setting `rounds`."""
-        return self.entry.count_extra_rounds(self, is_private=True)
-
-    @property
-    def exact_extra_rounds(self) -> int:
-        """The number of rounds that a federation without DP has on top of the setting `rounds`."""
-        return self.entry.count_extra_rounds(self, is_private=False)
-
     def has_site_effects(self, sites: int) -> bool:
         """Return whether the model has an effect per site, in a study with this number of `sites`."""
         if self.is_regression:
@@ -371,7 +352,3 @@ class Table(ModelSections):
             unlisted_index = len(getattr(self.columns[name], "levels", ()))
             indices.append(unlisted_index)
         return indices
-
-    def contradictions(self) -> Iterator[str]:
-        """Yield the conflicts within the section. The properties above assume that there are none."""
-        return find_conflicts(self)

@@ -1,4 +1,4 @@
-"""Find the settings within `[table]` that contradict each other, for `Table.contradictions`.
+"""Find the settings within `[table]` that contradict each other.
 
 A *level* is one of the values of a categorical column. `table.entry` is the chosen model's entry in `MODELS`.
 `table.sections` has the model sections that are present, such as `[table.glm]`, by their models' names.
@@ -10,7 +10,7 @@ measures about its rows.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedbucket.protocol.settings.fields import SMALLEST
 from fedbucket.protocol.settings.tables.amounts import find_amount_conflicts
@@ -18,10 +18,9 @@ from fedbucket.protocol.settings.tables.cohort import MAX_GROUPS
 from fedbucket.protocol.settings.tables.columns import Category, Date, Numeric
 from fedbucket.protocol.settings.tables.models import MODELS, NEWEST_METHOD, REGRESSIONS, REPORTS, allows_section
 from fedbucket.protocol.settings.tables.pairs import find_pair_conflicts
+from fedbucket.protocol.settings.tables.rules import rules_of
+from fedbucket.protocol.settings.tables.table import Table
 from fedbucket.wording import join_first_few
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.tables.table import Table
 
 _MAX_LISTED_LEVELS = 12
 
@@ -52,7 +51,7 @@ def find_conflicts(table: Table) -> Iterator[str]:
         yield from find_pair_conflicts(table)
         yield from find_amount_conflicts(table)
         for name in table.sections:
-            yield from MODELS[name].find_section_conflicts(table)
+            yield from rules_of(table, name).find_section_conflicts(table)
 
 
 def _category_conflicts(setting: str, column: Category) -> Iterator[str]:

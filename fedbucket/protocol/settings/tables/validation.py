@@ -6,22 +6,16 @@ the table, or from the formula of a published risk score.
 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Identifier, Sha256, Text, absent_unless_used
 from fedbucket.protocol.settings.tables.cohort import MAX_GROUPS
-from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.tables.table import Table
 
 UNCLIPPED_VERSION = 2
 LARGEST_MODEL = 2**25  # bytes
-# One round finds the range in which the predictions lie. A survival study does not need this round.
-_LOCATING_ROUNDS = 1
 
 Number = Annotated[float, Field(ge=-1e12, le=1e12)]
 Risk = Annotated[float, Field(gt=0, lt=1)]
@@ -181,23 +175,3 @@ class Validation(Document):
             unknown = sorted(coefficient.keys() - set(levels))
             if unknown:
                 yield f"score.coefficients.{name}: expected one of {', '.join(levels)}, got {unknown[0]!r}"
-
-
-class ValidationEntry(ModelEntry):
-    """A validation study. It learns the range of a numeric outcome, but not the ranges of the inputs."""
-
-    def count_range_rounds(self, table: "Table") -> int:
-        if table.task == "regression":
-            return RANGE_ROUNDS
-        return 0
-
-    def count_extra_rounds(self, table: "Table", is_private: bool) -> int:
-        is_survival = table.validation is not None and table.validation.time is not None
-        if is_survival:
-            return self.count_range_rounds(table)
-        return self.count_range_rounds(table) + _LOCATING_ROUNDS
-
-    def find_section_conflicts(self, table: "Table") -> Iterator[str]:
-        assert table.validation is not None, "the table has this section"
-        for conflict in table.validation.contradictions(table.columns, table.target):
-            yield f"table.validation.{conflict}"

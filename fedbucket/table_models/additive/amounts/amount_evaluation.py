@@ -11,6 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedbucket.learners.evaluation.figures import SHARES, Evaluation
+from fedbucket.learners.results.scores import RATIO
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.table_models.additive.amounts.magnitudes import LARGEST_CAP, Amounts
@@ -19,7 +20,7 @@ from fedbucket.table_models.additive.state import AmountState, is_private
 from fedbucket.table_models.evaluation.error_figures import evaluate_errors
 from fedbucket.table_models.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.table_models.evaluation.presentation import describe_upper_bound
-from fedbucket.table_models.evaluation.total_sums import RATIO, WEIGHTS, add_totals, sum_totals
+from fedbucket.table_models.evaluation.total_sums import WEIGHTS, add_totals, sum_totals
 from fedbucket.table_models.sums.learner import State, StudyParameters, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats

@@ -27,6 +27,7 @@ from fedbucket.protocol.settings.tables.regression import (
     order_sites,
     source_column,
 )
+from fedbucket.protocol.settings.tables.rules import rules_of
 from fedbucket.table_models.proposals.options import Option
 from fedbucket.table_models.proposals.prediction import DEFAULT_MODEL
 from fedbucket.table_models.proposals.request import ModelRequest, Scope
@@ -349,7 +350,7 @@ def with_site_effects(table: Table, examples: Mapping[str, int]) -> Table:
 def count_rounds(table: Table, is_private: bool) -> int:
     """Return the number of rounds for a new study's setting `rounds`."""
     default_rounds = PRIVATE_ROUNDS if is_private else EXACT_ROUNDS
-    return table.entry.fixed_rounds(table) or default_rounds
+    return rules_of(table).fixed_rounds(table) or default_rounds
 
 
 def describe_regression(settings: FederationSettings) -> Iterator[str]:

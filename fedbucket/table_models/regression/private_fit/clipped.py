@@ -24,6 +24,7 @@ from typing import Literal
 import numpy as np
 
 from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.rules import count_range_rounds
 from fedbucket.protocol.sums import FIT, SumRound
 from fedbucket.table_models.regression.design import Design
 from fedbucket.table_models.regression.life_table import LifeTable
@@ -200,7 +201,7 @@ class ClippedLearner(SumLearner):
         remaining_share = self._fit_share - round_share
         # The shares of the fitting rounds add up to 1 − _TOTALS_SHARE. Scale them to add up to `remaining_share`.
         scale = remaining_share / (1 - _TOTALS_SHARE)
-        for share in self._ranges.shares[: self._table.range_rounds]:
+        for share in self._ranges.shares[: count_range_rounds(self._table)]:
             yield "ranges", SumRound("ranges", self._ranges.size, share)
         yield "totals", SumRound("totals", sums.totals_size, round_share)
         # The steps divide their budget in the ratio 2 : 3 : 4 : …, because later steps need more precision.

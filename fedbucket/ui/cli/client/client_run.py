@@ -35,7 +35,7 @@ from fedbucket.protocol.consortium.heartbeats import HeartbeatSender
 from fedbucket.protocol.endings import FAILED
 from fedbucket.protocol.errors import FedbucketError, SettingsError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
-from fedbucket.protocol.settings.external import EXTERNAL
+from fedbucket.protocol.settings.federation_fields import EXTERNAL
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.scratch import scratch_root, temporary_folder
 from fedbucket.ui.cli.client.client_evaluate import evaluate, format_evaluation

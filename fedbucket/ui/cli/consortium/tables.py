@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.shell import format_command
 from fedbucket.protocol.stores import open_store
 from fedbucket.studies.members.membership import find_consortium
 from fedbucket.studies.members.shared_tables import (
@@ -16,7 +17,7 @@ from fedbucket.studies.members.shared_tables import (
 )
 from fedbucket.tables.dictionaries.comparison import align_columns, list_differences, merge_entries
 from fedbucket.tables.dictionaries.publication import describe_column, list_published_codes, list_published_columns
-from fedbucket.ui.cli.brief import echo_lines, format_command, format_notices, wrap
+from fedbucket.ui.cli.brief import echo_lines, format_notices, wrap
 from fedbucket.ui.cli.naming import default_to_deployed_bucket
 from fedbucket.ui.cli.terminal import format_readable_json, plain_errors
 from fedbucket.wording import series

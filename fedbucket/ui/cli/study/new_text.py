@@ -10,6 +10,7 @@ from fedbucket.protocol.masking.cost import warn_of_many_masked_sites
 from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.privacy.absence_cost import warn_of_exposing_absence
 from fedbucket.protocol.settings import FederationSettings, read_federation
+from fedbucket.protocol.shell import format_command
 from fedbucket.reports.content.study_notices import list_study_notices, warn_of_fixed_clipping
 from fedbucket.studies.create.templates import DP_SGD, TaskTemplate
 from fedbucket.studies.create.trial import MADE_UP_FOLDER, Trial
@@ -23,13 +24,7 @@ from fedbucket.studies.propose.trial_text import (
     list_left_out,
 )
 from fedbucket.table_models.proposals.request import ModelRequest
-from fedbucket.ui.cli.brief import (
-    format_command,
-    format_list,
-    format_notices,
-    format_summary,
-    wrap,
-)
+from fedbucket.ui.cli.brief import format_list, format_notices, format_summary, wrap
 from fedbucket.wording import join_first_few
 
 _KEY_LOCATION = "each site's private key is beside its file in clients/"

@@ -10,6 +10,7 @@ import click
 from fedbucket.extras import advising_extra
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
+from fedbucket.protocol.shell import format_command
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create import DEFAULT_SITES
 from fedbucket.studies.create.external import (
@@ -18,7 +19,7 @@ from fedbucket.studies.create.external import (
 )
 from fedbucket.studies.propose.script_study_text import list_script_fields, list_script_notices
 from fedbucket.studies.propose.trial_text import drop_default_warning
-from fedbucket.ui.cli.brief import echo_lines, format_command, format_notices, format_summary
+from fedbucket.ui.cli.brief import echo_lines, format_notices, format_summary
 from fedbucket.ui.cli.study.new_training import TRAINING_FLAGS, parse_clients, read_study_options
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 from fedbucket.wording import count

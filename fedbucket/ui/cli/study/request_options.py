@@ -12,10 +12,10 @@ from typing import Any
 
 import click
 
-from fedbucket.learners.kinds import list_request_classes, request_named
 from fedbucket.protocol.errors import FedbucketError, RequestError
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.visible import escape_invisible
+from fedbucket.table_models.proposals.choice import list_request_classes, request_named
 from fedbucket.table_models.proposals.options import FindModel, Option
 from fedbucket.table_models.proposals.request import ModelRequest, Scope
 

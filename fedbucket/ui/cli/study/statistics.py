@@ -11,8 +11,9 @@ from click.core import ParameterSource
 
 from fedbucket.protocol.settings.tables.cohort import Baseline
 from fedbucket.protocol.settings.tables.models import COUNTS_EPSILON, STATISTICS_EPSILON
+from fedbucket.protocol.shell import format_command
 from fedbucket.reports.render.text import describe_result
-from fedbucket.ui.cli.brief import echo_lines, format_command, format_notices, wrap
+from fedbucket.ui.cli.brief import echo_lines, format_notices, wrap
 from fedbucket.ui.cli.naming import find_deployed_bucket
 from fedbucket.ui.cli.output.results import describe_privacy, relative_path
 from fedbucket.ui.cli.terminal import FEDERATION_FILE, plain_errors

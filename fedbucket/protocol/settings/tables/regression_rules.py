@@ -1,16 +1,16 @@
 """Check the settings, and count the rounds, of `table.model = "glm"` and `"survival"`.
 
-These classes are the two models' entries in `settings.tables.models.MODELS`. A *private* fit uses differential privacy,
-and an *exact* fit adds no noise.
+A *private* fit uses differential privacy, and an *exact* fit adds no noise.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
+from fedbucket.protocol.settings.federation_fields import FederationFields
 from fedbucket.protocol.settings.tables.columns import Category, Numeric
-from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
+from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS
+from fedbucket.protocol.settings.tables.model_rules import ModelRules
 from fedbucket.protocol.settings.tables.regression import (
     AUTO,
     MIN_PRIVATE_ROUNDS,
@@ -19,20 +19,17 @@ from fedbucket.protocol.settings.tables.regression import (
     Regression,
     source_column,
 )
+from fedbucket.protocol.settings.tables.table import Table
 from fedbucket.wording import join_first_few
 
 _MAX_LISTED_LEVELS = 8
-
-if TYPE_CHECKING:
-    from fedbucket.protocol.settings.federation import FederationSettings
-    from fedbucket.protocol.settings.tables.table import Table
 
 MOMENT_ROUNDS = 2  # an exact fit first computes the means, and then the variances
 _TOTALS_ROUNDS = 1  # a private fit has one extra round for totals, such as the number of rows
 _CURVE_ROUNDS = 1  # a survival model counts the events for its curves in one round
 
 
-class RegressionEntry(ModelEntry):
+class RegressionRules(ModelRules):
     """The rules and rounds that generalised linear models and survival models share."""
 
     def count_range_rounds(self, table: Table) -> int:
@@ -45,7 +42,7 @@ class RegressionEntry(ModelEntry):
             return self.count_range_rounds(table) + _TOTALS_ROUNDS + level_rounds
         return MOMENT_ROUNDS
 
-    def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
+    def find_study_conflicts(self, settings: FederationFields, table: Table) -> Iterator[str]:
         # `AUTO` is a draft's placeholder for the ids of all sites. It must have been replaced by now.
         sites = table.regression.site_effects
         setting = f"table.{table.model}.site_effects"
@@ -58,7 +55,7 @@ class RegressionEntry(ModelEntry):
             yield from _find_privacy_conflicts(settings, table)
 
 
-class GlmEntry(RegressionEntry):
+class GlmRules(RegressionRules):
     """A generalised linear model."""
 
     def find_section_conflicts(self, table: Table) -> Iterator[str]:
@@ -70,7 +67,7 @@ class GlmEntry(RegressionEntry):
         yield from _find_family_conflicts(table, glm)
 
 
-class SurvivalEntry(RegressionEntry):
+class SurvivalRules(RegressionRules):
     """A survival model. Without inputs it has one round, which counts the events for its curves."""
 
     def fixed_rounds(self, table: Table) -> int | None:
@@ -179,7 +176,7 @@ def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
         yield f"table.glm.exposure: expected a numeric column other than the target, got {glm.exposure!r}"
 
 
-def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
+def _find_privacy_conflicts(settings: FederationFields, table: Table) -> Iterator[str]:
     """Yield each setting that a regression cannot have under differential privacy."""
     if table.per_site:
         yield 'table.per_site: the estimates of a regression are per site only with privacy.mechanism = "none"'
