@@ -1,4 +1,4 @@
-"""The user interfaces: the command line (`cli`), the browser console (`console`) and the notebook API (`notebook`).
+"""The user interfaces: the command line (`cli`) and the browser console (`console`).
 
 They read input and show results. The work itself belongs in the other packages.
 """

@@ -6,7 +6,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.api.connect.pytorch import arrange_rehearsal, compare_sites
+from fedbucket.api.simulation.pytorch import arrange_rehearsal, compare_sites
 from fedbucket.deployment.self_hosted.deletion import plan_client_deletion
 from fedbucket.protocol import keys
 from tests.support.federations.connected import EXAMPLES, Federation, run_successfully

@@ -130,12 +130,15 @@ def package_of(path: str) -> str:
     return path.removeprefix("fedbucket/").partition("/")[0].removesuffix(".py")
 
 
-def graph(lazy: bool = False) -> dict[str, set[str]]:
-    """Return the production modules that each production module imports. `lazy` includes imports in functions."""
+def graph(lazy: bool = False, typing: bool = False) -> dict[str, set[str]]:
+    """Return the production modules that each production module imports.
+
+    `lazy` includes the imports in functions, and `typing` those for type checkers.
+    """
     modules = {module_of(path) for path in production()}
     edges: dict[str, set[str]] = {module: set() for module in modules}
     for entry in imports():
-        if entry.path.partition("/")[0] not in PACKAGES or entry.typing:
+        if entry.path.partition("/")[0] not in PACKAGES or (entry.typing and not typing):
             continue
         if entry.lazy and not lazy:
             continue

@@ -6,21 +6,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fedbucket.api.connect.pytorch import (
+from fedbucket.api.connect.pytorch import list_autocast_warnings
+from fedbucket.api.names import read_names
+from fedbucket.api.run import Run, require_learning
+from fedbucket.api.script_study import write_script_study
+from fedbucket.api.simulation.pytorch import (
     apply_names_by_site,
     arrange_rehearsal,
     check_privately,
     choose_device,
     compare_sites,
     keeping_generators,
-    list_autocast_warnings,
     list_example_warnings,
     name_scores,
     skipping_repeated_warnings,
 )
-from fedbucket.api.names import read_names
-from fedbucket.api.run import Run, require_learning
-from fedbucket.api.script_study import write_script_study
 from fedbucket.api.simulation.rehearsed import RehearsedRun
 from fedbucket.api.study import warn_of
 from fedbucket.extras import require_extra, wrap_user_errors

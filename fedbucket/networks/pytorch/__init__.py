@@ -7,8 +7,7 @@ loop, and both answer a round through `local_training`. The subpackages follow a
    prepared differently.
 2. Training: `per_example` clips each example's gradient, `privacy` builds the private steps on it, and `distributed`
    divides them among processes.
-3. After training: `metrics` measures a model, `baselines` trains the local-only and pooled models, and
-   `personalization` adapts a model to one site. Each of these three imports only those before it.
-4. On request: `private_score` scores the final model within ε, `peft` exports adapters, and `rehearsal` runs the sites
-   of `fedbucket.simulate`.
+3. After training: `metrics` measures a model, `private_score` scores it within ε, and `peft` exports adapters.
+
+`on_tables` has the networks on an agreed table. Baselines, personalising and rehearsals are in `comparisons`.
 """

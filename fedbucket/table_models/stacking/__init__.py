@@ -1,4 +1,1 @@
-"""A site's local-only models, and their *stack*: a weighted sum with a federated model.
-
-Nothing here leaves the site.
-"""
+"""The stored form of a personalised table model. `comparisons.personalization` fits it."""

@@ -11,7 +11,8 @@ import pytest
 from safetensors.numpy import load_file
 
 import fedbucket
-from fedbucket.deployment.runtime.sites import open_site
+from fedbucket.comparisons.evaluators.choice import evaluator_of
+from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
 from fedbucket.local.emulators import azure_tools
 from fedbucket.local.emulators.hosts.ports import free_port
@@ -42,8 +43,9 @@ def read_storage_address(emulator):
 def score_as_deployed(folder, emulated):
     """Return the AUC on site a's held-out rows, which are chosen with the secret key in its ledger."""
     access = SiteAccess(folder.clients["a"], folder.client_folder, state=emulated.state("a"))
-    site = open_site(read_settings(emulated.parent, "study"), access, None)
-    return site.score(site.open_model(emulated.model.read_bytes())).metrics["auc"]
+    kind = kind_of(read_settings(emulated.parent, "study"))
+    evaluator = evaluator_of(kind, kind.open_site(access))
+    return evaluator.score(evaluator.open_model(emulated.model.read_bytes())).metrics["auc"]
 
 
 @pytest.mark.lengthy

@@ -10,7 +10,9 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.consortium.tasks import Installed, find_task
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.comparisons.evaluators.choice import evaluator_of
 from fedbucket.deployment.runtime.sites import open_site
+from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.task_detection import is_array_task
 from fedbucket.protocol.errors import ConsentRefused, InvalidTensorFile, TaskError, UnsupportedModel
@@ -205,4 +207,4 @@ def test_member_without_torch_accepts_only_numpy_tasks():
 def test_a_diverging_local_only_model_fails(tmp_path):
     site = Site(tmp_path, "def step(weights, rows, config):\n    return weights | {'w': np.array([np.nan, 1])}")
     with pytest.raises(TaskError, match="not finite after round 1"):
-        site.training.fit_baseline()
+        evaluator_of(kind_of(site.settings, site.task), site.training).fit_rival()

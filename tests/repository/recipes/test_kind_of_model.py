@@ -9,7 +9,8 @@ import pytest
 
 from tests.repository.recipes.copies import Copy
 
-FOLDER = "fedbucket/learners/means"
+FOLDER = "fedbucket/table_models/means"
+REQUEST = "table_models.means.proposal:MeansRequest"
 TABLE_OF_KINDS = "fedbucket/learners/kinds.py"
 SETTINGS = "fedbucket/protocol/settings/tables/models.py"
 
@@ -198,11 +199,8 @@ def test_new_model_needs_one_folder_and_two_edits(tmp_path):
     copy.add(f"{FOLDER}/proposal.py", PROPOSAL)
     copy.edit(
         TABLE_OF_KINDS,
-        ('    "trees": ', '    "means": "means.kind:MeansKind",\n    "trees": '),
-        (
-            '    "glm": "regression.planning.proposal',
-            '    "means": "means.proposal:MeansRequest",\n    "glm": "regression.planning.proposal',
-        ),
+        ('    "trees": ', '    "means": "table_models.means.kind:MeansKind",\n    "trees": '),
+        ("REQUESTS: Mapping[str, str] = {", f'REQUESTS: Mapping[str, str] = {{"means": "{REQUEST}",'),
     )
     copy.edit(
         SETTINGS,

@@ -3,13 +3,14 @@
 A learner declares with `adds_up` that it supports blocks. A cloud function (`is_function`) always works in memory.
 """
 
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 from click.testing import CliRunner
 
+from fedbucket.comparisons.evaluators.choice import evaluator_of
 from fedbucket.learners.site import SiteAccess
 from fedbucket.protocol.errors import LimitExceeded, TaskError
 from fedbucket.protocol.settings import read_federation
@@ -202,8 +203,10 @@ def test_a_cell_is_refused_by_its_size_in_all_blocks(study, source):
 
 @pytest.mark.parametrize("name", ["additive by person", "exact additive"])
 def test_block_site_scores_all_held_out_rows_and_cleans_up(study, source, block_folder, name):
-    on_blocks, in_memory = open_on_blocks_and_in_memory(study(name), client_with(source))
-    model = on_blocks.fit_baseline()
+    settings = study(name)
+    sites = open_on_blocks_and_in_memory(settings, client_with(source))
+    on_blocks, in_memory = map(partial(evaluator_of, sum_kind_of(settings)), sites)
+    model, _ = on_blocks.fit_rival()
     assert on_blocks.sampled_share < in_memory.sampled_share == 1
     assert on_blocks.score(model).metrics == pytest.approx(in_memory.score(model).metrics)
     assert on_blocks.score_constant().metrics == pytest.approx(in_memory.score_constant().metrics)
