@@ -63,7 +63,7 @@ def measure_checkout(checkout: Path, case: Case) -> dict[str, Any]:
     "checkouts",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     multiple=True,
-    help="A checkout of fedbucket 0.5.0 or later. Repeat it to compare others with the first.  [default: this one]",
+    help="A checkout of fedbucket. Repeat it to compare others with the first.  [default: this one]",
 )
 @click.option("--json", "out", type=click.Path(dir_okay=False, path_type=Path), help="Also write the result here.")
 def main(

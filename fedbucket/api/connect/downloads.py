@@ -76,7 +76,7 @@ class ModelDownloads:
             self._warn(
                 "lost-state",
                 f"the global model has negative variances in {join_first_few(negative)}, so it predicts NaN. "
-                "The cause is privacy noise, or a server optimizer in a study of fedbucket 0.4.0. Start a new study, "
+                "The cause is privacy noise, or a server optimizer that steps on them. Start a new study, "
                 "and use group normalisation if the study has differential privacy",
             )
         return content

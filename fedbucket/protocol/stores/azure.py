@@ -107,8 +107,8 @@ class AzureStore(CloudStore):
     faults = (AzureError, HTTPError, OSError)
     single = 64 * 2**20  # bytes; a larger stream is spooled to a temporary file
     erasing_permission = (
-        'the role Storage Blob Data Owner, or the narrower role "erase versions" that operators get from an apply of '
-        "fedbucket 0.7.0 or later"
+        'the role Storage Blob Data Owner, or the narrower role "erase versions" that operators get from '
+        "`terraform apply`"
     )
 
     def __init__(self, account: str, container: str, prefix: str = "", identity: _Identity | None = None) -> None:

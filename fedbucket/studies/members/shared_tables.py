@@ -170,7 +170,7 @@ def warn_of_unknown_codes(members: Sequence[str]) -> Iterator[Notice]:
             "unlike-dictionary",
             f"The labels and missing codes of {join_first_few(members, _MAX_LISTED)} are unknown.",
             "A code may mean something else there, and a missing code such as 999 may be read as a value.",
-            "Ask them to publish their dictionaries with fedbucket 0.10.0 or later.",
+            "Ask them to upgrade fedbucket, and to publish their dictionaries again.",
         )
 
 

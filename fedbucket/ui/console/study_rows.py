@@ -47,11 +47,6 @@ class StudyRow:
         return [_as_sentence(mark) for mark in (*marks, self.details.study.terms_warning) if mark]
 
     @property
-    def has_warning(self) -> bool:
-        """Whether the study's settings or findings have a warning."""
-        return bool(self.warnings)
-
-    @property
     def name(self) -> str:
         """The study's full name."""
         return self.details.study.federation

@@ -26,10 +26,6 @@ _MAX_EPOCHS = 1000
 _MIN_PROGRESS = 1e-3
 
 
-ADAM = TrainSettings(optimizer="adam", learning_rate=0.01, batch_size=64)
-"""Settings for `train_to_convergence` that suit most small models."""
-
-
 def baseline_training_settings(settings: FederationSettings, clients: list[str]) -> TrainSettings:
     """Return the federation's training settings, adapted for training without privacy.
 

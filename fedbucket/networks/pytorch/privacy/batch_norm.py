@@ -52,7 +52,7 @@ def hold_statistics(model: nn.Module, choice: BatchNormChoice) -> None:
         if _needs_groups(layer, choice):
             raise UnsupportedModel(
                 f"layer {name!r}: expected a global model in which this {type(layer).__name__} is converted to "
-                "GroupNorm. The coordinator converts it if it starts the study with --task, from fedbucket 0.4.0 on, "
+                "GroupNorm. The coordinator converts it if it starts the study with --task, "
                 "or creates a script's study with fedbucket.new_from_model()"
             )
         # Later calls of model.train() must not switch this layer back to batch statistics.

@@ -13,7 +13,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.comparisons.baselines.networks.convergence import ADAM, train_to_convergence
+from fedbucket.comparisons.baselines.networks.convergence import train_to_convergence
 from fedbucket.comparisons.baselines.networks.work import StepLimit
 from fedbucket.networks.pytorch.first_model import initial_model
 from fedbucket.networks.pytorch.peft.peft_export import save_adapter
@@ -22,6 +22,7 @@ from fedbucket.networks.pytorch.task import load_task
 from fedbucket.networks.pytorch.weights import arrays_of, load_into
 from fedbucket.networks.tasks.normalisation import GROUPS, count_treatments
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError, UnsupportedModel
+from fedbucket.protocol.settings import TrainSettings
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
 from tests.support.neural.tasks import assignment, make_task, separable, study, train_rounds, trainer
@@ -100,7 +101,8 @@ def test_batch_norm_is_kept_without_privacy_and_in_baselines():
     task = task_with(untrained)
     assert "1.running_mean" in layout.load(initial_model(task, study("none")))
     stop_after_one_step = StepLimit(1)
-    baseline = train_to_convergence(task, [TensorDataset(X, Y)], ADAM, 0, "cpu", stop_after_one_step)
+    adam = TrainSettings(optimizer="adam", learning_rate=0.01, batch_size=64)
+    baseline = train_to_convergence(task, [TensorDataset(X, Y)], adam, 0, "cpu", stop_after_one_step)
     assert baseline[1].running_mean.any()
 
 
