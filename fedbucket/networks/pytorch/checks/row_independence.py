@@ -29,9 +29,6 @@ log = logging.getLogger(__name__)
 _TRIES = 5  # this many rows are removed in turn, so that at least one is likely to be a training row
 _SAMPLE_STRIDE = 7  # shares no factor with the usual rules, which hold out one id in 2, 3, 4, 5 or 10
 _LARGE_EXTRACT_ROWS = 20_000  # for a task that holds out the rows beyond a fixed position
-# For these formats, a round only warns of dependent rows. fedbucket 0.3.0 did not check them, so a refusal could stop a
-# running study when a site upgrades.
-_WARNING_ONLY_FORMATS = (".npy", ".parquet")
 
 POSITIONAL_SPLIT = Notice(
     "positional-split",
@@ -74,13 +71,11 @@ def check_row_independence(task: Task, source: str) -> str | None:
     A split by position only warns, because a refusal would stop a study that has already started.
 
     Raises:
-        UnsupportedModel: one row changes the values of others, in a text or `.npz` table.
+        UnsupportedModel: one row changes the values of others.
     """
     effect = _find_removal_effect(task, source)
     notice = _describe(task, source, effect)
     if effect == "values":
-        if Path(source).suffix in _WARNING_ONLY_FORMATS:
-            return str(notice)
         raise UnsupportedModel(f"{str(notice).removesuffix('.')}; nothing was charged")
     if effect == "several":
         return f"one row of {source} gives several training examples, so ε holds per example, and not for the row"

@@ -93,7 +93,7 @@ def test_check_covers_folders_with_one_file_per_example(tmp_path, rule, expected
         (BY_CONTENT, None),
     ],
 )
-def test_check_covers_arrays_and_parquet_and_a_round_only_warns(tmp_path, name, reader, rule, code):
+def test_checks_and_rounds_cover_arrays_and_parquet(tmp_path, name, reader, rule, code):
     values = np.random.default_rng(0).normal(size=300)
     np.save(tmp_path / "rows.npy", values)
     pd.DataFrame({"x": values, "note": "text"}).to_parquet(tmp_path / "rows.parquet")
@@ -102,13 +102,14 @@ def test_check_covers_arrays_and_parquet_and_a_round_only_warns(tmp_path, name, 
     task = load_task(tmp_path / "task.py")
     data = str(tmp_path / name)
     notice = find_dependence(task, data)
-    warning = check_row_independence(task, data)
-    if code:
-        assert notice.code == code
-        assert notice.sentence in warning
+    assert (notice and notice.code) == code
+    if code == "dependent-rows":
+        with pytest.raises(UnsupportedModel, match="nothing was charged"):
+            check_row_independence(task, data)
+    elif code:
+        assert notice.sentence in check_row_independence(task, data)
     else:
-        assert notice is None
-        assert warning is None
+        assert check_row_independence(task, data) is None
 
 
 @pytest.mark.lengthy
