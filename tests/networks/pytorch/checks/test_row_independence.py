@@ -19,6 +19,7 @@ from fedbucket.networks.pytorch.checks.row_independence import (
     find_dependence,
 )
 from fedbucket.networks.pytorch.task import load_task
+from fedbucket.protocol.errors import UnsupportedModel
 from tests.support.studies.member_folders import run, text
 
 TASK = """import random, torch
