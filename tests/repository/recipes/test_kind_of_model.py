@@ -152,8 +152,8 @@ for number in range(400):
     is_ill = ward == "east" or number % 10 == 0
     outcome = "ill" if is_ill else "well"
     rows.append(f"{ward},{number % 7},{outcome}")
-for site in "ab":
-    Path(f"{site}.csv").write_text("ward,days,outcome\\n" + "\\n".join(rows))
+for site, own_rows in (("a", rows), ("b", rows[20:])):
+    Path(f"{site}.csv").write_text("ward,days,outcome\\n" + "\\n".join(own_rows))
 succeed("new", "toy", "--from", "a.csv", "b.csv", "--model", "means", "--smoothing", "1000")
 succeed("check", "toy/clients/a.toml")
 printed = succeed("run", "toy/federation.toml", "--rounds", "2", "--out", "run", "--simulate")
