@@ -28,8 +28,10 @@ def count_rounds_for_model(settings: FederationSettings) -> int:
     """Return the smallest number of rounds that produces a usable model.
 
     A model that is fitted from sums needs every round that uses training rows, but not the later evaluation on held-out
-    rows. A model that averages trained weights has an empty plan, and is usable after the first round.
+    rows. A model that averages trained weights is usable after the first round.
     """
+    if not settings.uses_sums:  # the parent's function lacks the PyTorch kind, so it must not be looked up
+        return 1
     training_rounds = [number for number, planned in enumerate(find_kind(settings).plan) if not planned.held_out]
     last_training_round = max(training_rounds, default=0)
     return last_training_round + 1  # rounds are numbered from 0
