@@ -1,5 +1,5 @@
-"""Run a site or the coordinator: in cloud functions, on its own hardware or from its own training code.
+"""Run a site or the coordinator, in cloud functions or on its own hardware.
 
-The subpackages are layered in the order `runtime`, `cloud`, `self_hosted`, `connect`, and each imports only earlier
-ones. Of the four, only `runtime` is deployed to cloud functions.
+The subpackages are layered in the order `runtime`, `cloud`, `self_hosted`, and each imports only earlier ones. Only
+`runtime` is deployed to cloud functions.
 """

@@ -1,7 +1,7 @@
 """The interface that each kind of model implements. Work on one site's data has its own interface, `site.Site`.
 
-The parent's cloud functions import this module and each kind's `kind.py`, and lack libraries such as torch. These
-modules therefore import such libraries only inside the methods that need them.
+The parent imports this module and a study's `kind.py`, and may lack libraries such as torch. These modules therefore
+import such libraries only inside the methods that need them. The parent's cloud functions load only kinds with sums.
 """
 
 from abc import ABC, abstractmethod

@@ -1,4 +1,4 @@
-"""The registry of the kinds of model. Each kind has a folder in `networks` or `table_models`, and entries below.
+"""The registry of the kinds of model.
 
 Classes are named by their paths below `fedbucket`, and imported on first use, so that this package imports no model.
 A *request class* defines a kind's options for `fedbucket new`, and proposes a study from their values.

@@ -1,7 +1,7 @@
 """Fit and cross-validate a site's two local-only models: an additive model and boosted trees, both without noise.
 
-They are baselines for the federated model, and parts of a personalised model (`stack`). This module also fits boosted
-trees to the pooled rows of all sites, as a further baseline.
+They are baselines for the federated model, and parts of a personalised model. This module also fits boosted trees to
+the pooled rows of all sites, as a further baseline.
 """
 
 import math
