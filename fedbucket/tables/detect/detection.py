@@ -107,11 +107,13 @@ def detect(
         only: the agreed columns that the file must have; None for all.
     """
     agreed = [name for name in table.columns if only is None or name in only] if table else []
+    # An encoder's column may be the only one that is read. Its cells then show how the file is quoted.
+    embedded = [name for name in table.embedded if name in (only or ())] if table else []
 
     def select(candidate: Source) -> list[str]:
         """Return the columns to examine: those that occur exactly once under a candidate declaration."""
         names = read_names(candidate)
-        positions = locate_columns(names, agreed if table else names, candidate.declared)
+        positions = locate_columns(names, agreed + embedded if table else names, candidate.declared)
         return [name for name, matches in positions.items() if len(matches) == 1]
 
     layout = find_layout(source, table, only)
@@ -121,6 +123,8 @@ def detect(
             proposed = declare_labelled_names(proposed, table)
     if survey is None or proposed.declared.model_dump() != source.declared.model_dump():
         proposed, survey = survey_rows(proposed, select, files)
+    for name in embedded:  # free text has no format to detect
+        survey.values.pop(name, None)
     if table is None:  # only a survey of all columns tells a note from a record
         proposed, survey = skip_asides(proposed, survey, select, files)
     detection = Detection(proposed, survey, layout, least_cells=least_cells)

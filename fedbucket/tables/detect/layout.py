@@ -17,7 +17,7 @@ from fedbucket.tables.detect.sheet_choice import ChosenSheets, Sought, choose_sh
 from fedbucket.tables.detect.survey import Survey, take_survey
 from fedbucket.tables.formats.normalising import is_missing, name_key
 from fedbucket.tables.formats.reading import default_column_name
-from fedbucket.tables.formats.sources import Part, Source, detect_kind, list_shards, open_file
+from fedbucket.tables.formats.sources import Part, Source, detect_kind, list_shards, open_file, read_names
 from fedbucket.wording import join_first_few, shorten_name
 
 
@@ -133,7 +133,7 @@ def survey_rows(source: Source, select: Callable[[Source], Sequence[str]], files
         for other in _list_alternatives(source):
             with suppress(TaskError):
                 survey = take_survey(other, select(other), files)
-                if _is_plausible(source.declared, other.declared, survey):
+                if _is_plausible(source.declared, other, survey):
                     return other, survey
         raise
 
@@ -154,16 +154,18 @@ def _list_alternatives(source: Source) -> Iterator[Source]:
             yield Source.of(source, source.declared.model_copy(update=change))
 
 
-def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bool:
+def _is_plausible(declared: FileFormat, other: Source, survey: Survey) -> bool:
     """Return whether the alternative declaration `other` explains the file, and does not merely hide its faults."""
     if not survey.values:
         return False
-    if declared.quoting and not other.quoting:
+    if declared.quoting and not other.declared.quoting:
         # If several cells still have quotation marks at both ends, the file does use quoting.
         texts = []
         for column_name, counts in survey.values.items():
             texts.append(column_name)
             texts.extend(counts.keys())
+        if len(read_names(other)) == 1:  # any line fits one column, also the end of a quoted cell
+            return not any(text.endswith('"') for text in texts)
         after_opening_quote = [text.removeprefix('"') for text in texts if text.startswith('"')]
         quoted = [text for text in after_opening_quote if text.endswith('"')]
         return len(quoted) < 2

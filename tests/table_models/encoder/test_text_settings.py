@@ -1,10 +1,14 @@
 """Settings read from a text encoder's files: its writing systems, token limit and prompt."""
 
+import csv
 import json
 from pathlib import Path
 
 import numpy as np
 import pytest
+
+from fedbucket.table_models.use.site_format import complete_declaration
+from fedbucket.tables.formats.sources import Source, read_raw
 
 pytest.importorskip("transformers")
 
@@ -102,3 +106,17 @@ def test_new_study_takes_the_encoders_limit_and_prompt(tmp_path, file, content, 
     expected = Network(plain, files).embed(prefixed_note.encode())
     assert np.array_equal(Network(encoder, files).embed(note.encode()), expected)
     assert b"prefix" not in plain.to_bytes()
+
+
+@pytest.mark.parametrize("has_ids", [True, False])
+def test_notes_to_score_may_contain_line_breaks(encoders, tmp_path, has_ids):
+    rows = write_notes(tmp_path / "rows.csv", 200)
+    options = ("--text", "note", "--target", "urgent", "--person", "", "--encoder", encoders["text"])
+    assert run("new", tmp_path / "notes", *options, "--from", rows).exit_code == 0
+    table = read_federation(tmp_path / "notes/federation.toml").table
+    notes = ["calm,\nstable", "Total", 'said "fine"', "acute fever\n\nbleeding", "12"]
+    lines = [[f"P{number}", note] for number, note in enumerate(notes)]
+    with (tmp_path / "new.csv").open("w", newline="") as file:
+        csv.writer(file).writerows(line if has_ids else line[1:] for line in [["id", "note"], *lines])
+    source = complete_declaration(Source.of(tmp_path / "new.csv", None), table).source
+    assert [note for block in read_raw(source, ["note"]) for note in block.columns["note"].texts()] == notes
