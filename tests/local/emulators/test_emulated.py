@@ -119,5 +119,5 @@ def test_private_table_study_runs_across_clouds(tmp_path: Path) -> None:
     folder, summary = run_emulated(settings, "gcp", tmp_path / "run")
     assert set(summary["emulated"]["clients"].values()) == {"gcp", "azure", "own hardware"}
     cohort_sizes = [len(line["cohort"]) for line in read_rounds(folder.rounds)]
-    assert cohort_sizes == [len(files)] * 9  # 3 fitting rounds, and 6 others
+    assert cohort_sizes == [len(files)] * 11  # 3 fitting rounds, 2 level rounds, and 6 others
     assert summary["evaluation"]["metrics"]["auc"]["value"] > 0.72
