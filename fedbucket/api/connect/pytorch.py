@@ -25,7 +25,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.weights import layout
 
 if TYPE_CHECKING:
-    from fedbucket.comparisons.joining import LocalOnly
+    from fedbucket.comparisons.script_evaluation import LocalOnly
     from fedbucket.networks.pytorch.script_model import InitialModel, ScriptModel
 
 
@@ -122,7 +122,7 @@ class ModuleTrainer:
         **functions: Any,
     ) -> tuple[Metrics, list[Notice]]:
         """Return the result of `Connection.evaluate` for the global model in `content`, and any warnings."""
-        from fedbucket.comparisons.joining import evaluate_script
+        from fedbucket.comparisons.script_evaluation import evaluate_script
 
         for notice in list_autocast_warnings("client.evaluate()"):
             self._warn_once(notice.code, str(notice))
@@ -196,7 +196,7 @@ def check_own_examples(
 
 def plan_local_only(examples: Any, initial: bytes, settings: FederationSettings, seconds: Any) -> "LocalOnly":
     """Return how `Connection.evaluate` trains a local-only model from the global model `initial`."""
-    from fedbucket.comparisons.joining import LocalOnly
+    from fedbucket.comparisons.script_evaluation import LocalOnly
 
     if not isinstance(seconds, Real) or not float(seconds) > 0:
         raise TaskError(f"client.evaluate(): expected a positive number as `seconds`, got {seconds!r}")
