@@ -55,7 +55,7 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
         second = read_finished(lyon, consortium.SECOND)
         with pytest.raises(ClientError, match="AccessDenied"):
             lyon.get_object(Bucket="shared", Key=str(keys.Decision(consortium.FIRST, "basel")))
-    assert first.round == 8  # 2 fitting rounds, and 6 that prepare and evaluate the fit
+    assert first.round == 10  # 2 fitting rounds, 2 level rounds, and 6 that prepare and evaluate the fit
     assert second.reason == "stopped"
     # The coordinator runs `new`, `invite`, `admit`, `parent run` and `start`. Each of the three hospitals runs `join`,
     # `client run` and `approve`.

@@ -53,7 +53,7 @@ class Image:
     def _step(self, instruction: str, arguments: str) -> None:
         match instruction:
             case "FROM":
-                assert re.fullmatch(r"python:3\.1[123]-slim", arguments), "expected a supported Python version"
+                assert re.fullmatch(r"python:3\.14-slim", arguments), "expected a supported Python version"
             case "ARG":
                 assert arguments.startswith("TORCH_INDEX=https://")
             case "COPY":
