@@ -170,7 +170,7 @@ def test_an_error_names_the_field_and_no_flag(draft, analysis, scope, field):
 def test_the_requests_are_made_without_the_command_line():
     code = (
         "import sys, fedbucket.studies.propose.study_plan, fedbucket.studies.create.trial\n"
-        "from fedbucket.learners.kinds import request_named\n"
+        "from fedbucket.table_models.proposals.choice import request_named\n"
         f"[request_named(model) for model in {[None, *REQUESTS]}]\n"
         "print('click' in sys.modules)"
     )
