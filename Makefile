@@ -25,7 +25,7 @@ LOWEST_TESTS := tests/tables/sql/test_command.py tests/api/test_new.py tests/tab
 	tests/tables/formats/test_empty_lines.py
 # Not the extra `dev`, whose many tools would hold some libraries back.
 UNPINNED_PACKAGES := --editable '.[dask,emulators,local,pandas,sql,stats-files]' \
-	pytest pytest-xdist hypothesis psutil openpyxl polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
+	pytest pytest-xdist hypothesis psutil lxml openpyxl polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
 LOGIN_TESTS := $(addprefix tests/protocol/stores/,test_credentials.py test_logins.py test_s3_renewal.py)
 TOOLS := .cache/tools
 PROGRAMS := terraform=1.15.5 tflint minio-server minio-client seaweedfs=4.18 nginx actionlint shellcheck postgresql=18 \

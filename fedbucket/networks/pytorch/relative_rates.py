@@ -89,7 +89,7 @@ def choose_relative_rates(
 
     for norm in norms:
         scale = getattr(norm, "weight", None)
-        if scale in names and scale.any():
+        if scale is not None and scale in names and scale.any():
             rate = _NORM_SHARE * share * float(_measure_size(scale))
             rates |= {names[weight]: rate for weight in norm.parameters(recurse=False) if weight in names}
     return RelativeRates(rates, centred)

@@ -193,8 +193,8 @@ def test_open_document_shows_merged_cells_and_hidden_rows(tmp_path):
 
 @pytest.mark.parametrize(
     ("stored", "is_flaw"),
-    [("<v></v>", True), ("", True), ("<v>0</v>", True), ("<v>6</v>", False)],
-    ids=["empty", "absent", "a stand-in", "calculated"],
+    [("<v></v>", True), ("<v />", True), ("", True), ("<v>0</v>", True), ("<v>6</v>", False)],
+    ids=["empty", "empty tag", "absent", "a stand-in", "calculated"],
 )
 def test_formulas_without_a_result_are_found(tmp_path, stored, is_flaw):
     path = write_xlsx(tmp_path / "a.xlsx", A=[HEADER, *([*row[:3], "=2*3", *row[4:]] for row in ROWS)])
