@@ -30,11 +30,7 @@ def dump_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
 def restore_attributes(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the attributes that `dump_attributes` has stored; raises InvalidDocument for another format."""
     attributes = dict(stored)
-    stored_format = attributes.pop(FORMAT_KEY, None)
-    if stored_format is None:
-        remedy = "convert it once, with `python -m fedbucket.convert_estimator OLD NEW`"
-        raise InvalidDocument(f"this estimator was pickled by a version before 0.13.0: {remedy}")
-    if stored_format != FORMAT:
+    if attributes.pop(FORMAT_KEY) != FORMAT:
         raise InvalidDocument(f"this estimator was pickled by a newer fedbucket than {__version__}: upgrade to load it")
     if "model_" not in attributes:
         return attributes
