@@ -77,6 +77,7 @@ def test_a_member_decides_through_a_tls_proxy(browser, folders, tmp_path):
 
 
 @needs_azurite
+@pytest.mark.slow
 def test_a_member_in_azure_decides_and_follows_without_access_to_the_parent(browser, tmp_path):
     with running_consortium(tmp_path / "run", StudySetup()) as consortium:
         parties = consortium.parties
