@@ -1,4 +1,4 @@
-"""The first module that the pickled estimators of 0.12.0 name. Importing it tells the user how to convert them."""
+"""The first module that the pickled estimators of 0.5.0 to 0.12.0 name. Importing it tells how to convert them."""
 
 from fedbucket.protocol.errors import InvalidDocument
 
