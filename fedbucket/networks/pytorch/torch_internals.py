@@ -1,6 +1,10 @@
-"""The only uses of torch's private names. Each has a fallback, because any release of torch may drop a name."""
+"""The only uses of torch's private names. Each has a fallback, because any release of torch may drop a name.
+
+A fallback costs speed or a check, so the tests fail if the installed torch needs one.
+"""
 
 import sys
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -26,6 +30,7 @@ _PUBLIC_INSTANCE_NORMS = (
     nn.LazyInstanceNorm2d,
     nn.LazyInstanceNorm3d,
 )
+_COMPILER_LOCK = threading.RLock()
 
 
 def is_batch_norm(layer: nn.Module) -> bool:
@@ -91,23 +96,32 @@ def forget_compiled_code() -> None:
         torch.compiler.reset()
 
 
-@contextmanager
-def pretend_to_compile() -> Iterator[None]:
-    """Make `torch.compiler.is_compiling()` true, so that models avoid branching on values where they can.
+def pretend_to_compile() -> AbstractContextManager[None]:
+    """Return a context in which `torch.compiler.is_compiling()` is true, so that models avoid branching on values.
 
-    If torch no longer has the private flag, this does nothing. A model that branches on values then takes the slower
-    general path for per-example gradients.
+    torch has no public switch. Its private one holds for this thread alone, and also reaches a model that imported the
+    function by name. Older releases have one flag for all threads. The fallback replaces the public function, so a
+    model that imported it by name takes the slower general path for per-example gradients.
     """
-    flags = vars(torch.compiler)
-    if "_is_compiling_flag" not in flags:
-        yield
-        return
-    was_compiling = flags["_is_compiling_flag"]
-    flags["_is_compiling_flag"] = True
-    try:
-        yield
-    finally:
-        flags["_is_compiling_flag"] = was_compiling
+    compiler = vars(torch.compiler)
+    if "_compile_session_context" in compiler:
+        session: AbstractContextManager[None] = compiler["_compile_session_context"]()
+        return session
+    if "_is_compiling_flag" in compiler:
+        return _replace_in_compiler("_is_compiling_flag", replacement=True)
+    thread = threading.get_ident()
+    return _replace_in_compiler("is_compiling", lambda: threading.get_ident() == thread)
+
+
+@contextmanager
+def _replace_in_compiler(name: str, replacement: object) -> Iterator[None]:
+    with _COMPILER_LOCK:  # otherwise one thread could restore another's replacement, which would then stay
+        original = getattr(torch.compiler, name)
+        setattr(torch.compiler, name, replacement)
+        try:
+            yield
+        finally:
+            setattr(torch.compiler, name, original)
 
 
 @contextmanager

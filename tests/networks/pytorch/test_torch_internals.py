@@ -1,13 +1,18 @@
-"""A release of torch may drop any private name: training must still work, and unsafe layers must still be refused."""
+"""A release of torch may drop any private name: training must still work, and unsafe layers must still be refused.
+
+The fallbacks cost speed or a check, so the first tests require that the installed torch needs none of them.
+"""
 
 import ast
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from torch import nn
+from torch.compiler import is_compiling
 from torch.distributions import Distribution, Normal
 from torch.nn.functional import cross_entropy
 
@@ -24,8 +29,7 @@ WITHOUT_PRIVATE_NAMES = """
 import torch, torch._functorch.autograd_function, torch._functorch.utils
 del torch._functorch.utils.enable_single_level_autograd_function
 del torch.nn.modules.batchnorm._BatchNorm, torch.nn.modules.instancenorm._InstanceNorm
-del torch.distributions.Distribution._validate_args, torch.compiler._is_compiling_flag
-torch.compiler.is_compiling = lambda: False
+del torch.distributions.Distribution._validate_args, torch.compiler._compile_session_context
 
 import fedbucket
 from pathlib import Path
@@ -34,6 +38,105 @@ from tests.support.neural.clipped import clipped_gradient_sum
 rows, targets = torch.ones(3, 2), torch.zeros(3, dtype=torch.long)
 assert clipped_gradient_sum(torch.nn.Linear(2, 2), torch.nn.functional.cross_entropy, rows, targets, 1.0).tensors
 """
+
+
+def is_compiling_in_another_thread():
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(lambda: torch.compiler.is_compiling()).result()
+
+
+def test_pretending_to_compile_reaches_a_function_imported_by_name():
+    with torch_internals.pretend_to_compile():
+        assert is_compiling()
+    assert not is_compiling()
+
+
+@pytest.mark.parametrize("has_private_switch", [True, False])
+def test_pretending_to_compile_holds_for_one_thread_and_one_block(has_private_switch, monkeypatch):
+    if not has_private_switch:
+        monkeypatch.delattr(torch.compiler, "_compile_session_context")
+    with torch_internals.pretend_to_compile():
+        with pytest.raises(KeyError), torch_internals.pretend_to_compile():
+            raise KeyError
+        assert torch.compiler.is_compiling()
+        assert not is_compiling_in_another_thread()
+    assert not torch.compiler.is_compiling()
+
+
+def test_pretending_to_compile_sets_the_flag_of_an_older_torch(monkeypatch):
+    monkeypatch.delattr(torch.compiler, "_compile_session_context")
+    monkeypatch.setattr(torch.compiler, "_is_compiling_flag", False, raising=False)
+    with torch_internals.pretend_to_compile():
+        assert torch.compiler._is_compiling_flag
+    assert not torch.compiler._is_compiling_flag
+
+
+def test_norms_of_other_libraries_are_recognised():
+    class OwnBatchNorm(nn.BatchNorm1d.__base__): ...
+
+    class OwnInstanceNorm(nn.InstanceNorm1d.__base__): ...
+
+    assert torch_internals.is_batch_norm(OwnBatchNorm(2))
+    assert torch_internals.is_instance_norm(OwnInstanceNorm(2))
+
+
+def test_writes_are_counted():
+    tensor = torch.zeros(2)
+    before = torch_internals.count_writes(tensor)
+    tensor[:1].add_(1)
+    assert torch_internals.count_writes(tensor) > before
+
+
+@pytest.mark.parametrize("register", ["register_hook", "register_post_accumulate_grad_hook"])
+def test_hooks_of_a_tensor_are_found(register):
+    tensor = torch.zeros(2, requires_grad=True)
+    assert torch_internals.find_tensor_hooks(tensor) == []
+    getattr(tensor, register)(print)
+    assert [hook for hooks in torch_internals.find_tensor_hooks(tensor) for hook in hooks.values()] == [print]
+
+
+@pytest.mark.parametrize("kind", ["forward", "forward_pre", "full_backward", "full_backward_pre"])
+def test_hooks_of_layers_are_told_from_none(kind, monkeypatch):
+    layer = nn.Linear(2, 2)
+    assert not torch_internals.has_hooks(layer)
+    getattr(layer, f"register_{kind}_hook")(print)
+    assert torch_internals.has_hooks(layer)
+
+    # torch would otherwise remember the kind of backward hook, and refuse the other kind in later tests.
+    monkeypatch.setattr(nn.modules.module, "_global_is_full_backward_hook", None)
+    assert not torch_internals.has_global_hooks()
+    with getattr(nn.modules.module, f"register_module_{kind}_hook")(print):
+        assert torch_internals.has_global_hooks()
+
+
+def test_tensor_registries_hold_only_parameters_and_buffers():
+    registries = torch_internals.find_tensor_registries(nn.BatchNorm1d(2))
+    names = [list(registry) for registry in registries]
+    assert names == [["weight", "bias"], ["running_mean", "running_var", "num_batches_tracked"]]
+
+
+def test_distribution_checks_stay_off_if_they_were_off():
+    with torch_internals.skip_distribution_checks():
+        with torch_internals.skip_distribution_checks():
+            pass
+        Normal(0.0, -1.0)  # the negative scale is not noticed
+
+
+def test_compiled_model_runs_eagerly_and_is_compiled_again_when_forgotten():
+    graphs = []
+
+    def record(graph, _inputs):
+        graphs.append(graph)
+        return graph
+
+    double = torch.compile(lambda x: x * 2, backend=record)
+    with torch_internals.run_eagerly():
+        double(torch.ones(2))
+    assert len(graphs) == 0
+    double(torch.ones(2))
+    torch_internals.forget_compiled_code()
+    double(torch.ones(2))
+    assert len(graphs) == 2
 
 
 @pytest.mark.lengthy
