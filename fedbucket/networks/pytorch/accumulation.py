@@ -35,12 +35,12 @@ def use_precision(settings: TrainSettings, device: str) -> AbstractContextManage
 
 def accumulate_gradient(
     task: Task, module: Module, dataset: Dataset[Any], rows: Sequence[int], settings: TrainSettings, device: str
-) -> float:
+) -> torch.Tensor:
     """Add the gradient of the mean loss of `rows` to the module's cleared gradients, and return that loss.
 
     At most `settings.micro_batch` examples are loaded and computed at a time.
     """
-    loss_sum = 0.0
+    loss_sum = torch.zeros((), device=device)
     total_terms = 0
     for parts in _load_micro_batches(task, dataset, rows, settings.micro_batch or len(rows)):
         terms = sum(_count_terms(task, module, part) for part in parts)
@@ -49,7 +49,7 @@ def accumulate_gradient(
         with use_precision(settings, device):
             loss = compute_loss(task, module, parts, device)
         torch.autograd.backward(loss * (terms / len(rows)))
-        loss_sum += loss.item() * terms
+        loss_sum += loss.detach().reshape(()) * terms
         total_terms += terms
 
     # Each micro-batch's summed loss was divided by len(rows), because the total number of terms was not known yet.

@@ -38,7 +38,7 @@ class LocalOptimizer:
         rate_factors: each parameter's factor on η and on `damping`; None for 1. A tensor has one factor per row.
         damping: an addition to Adam's ε.
         undecayed: the indices of the parameters that get no weight decay.
-        may_fuse: whether Adam may use PyTorch's fused kernel, which is faster but rounds differently.
+        may_fuse: whether Adam uses PyTorch's fused kernel on a CPU, as it does on CUDA. It rounds differently.
         shared: with "adamw", the axes along which a parameter's weights share their second moment, at a higher rate.
         centred: the indices of the parameters whose rows keep their means. Each needs a tensor in `rate_factors`.
 
@@ -86,7 +86,7 @@ class LocalOptimizer:
         if name == MASTER:
             self.masters.copies[parameter_index].copy_(value)
             return
-        if name != "step":  # the step counter always stays on the CPU
+        if name != "step":  # `_step_adam` moves the step counter, if that is needed
             value = value.to(self._parameters[parameter_index])  # to the parameter's device and dtype
         self.state.setdefault(parameter_index, {})[name] = value
 
@@ -184,7 +184,10 @@ class LocalOptimizer:
                 zeros = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
                 self.state[index] = {"step": torch.tensor(0.0), **zeros}
         states = [self.state[index] for index in trained]
-        is_fused = self._may_fuse and all(map(_suits_fused_kernel, [*trained.values(), *gradients]))
+        is_fused = all(map(self._suits_fused_kernel, [*trained.values(), *gradients]))
+        if is_fused:
+            for state, gradient in zip(states, gradients, strict=True):
+                state["step"] = state["step"].to(gradient.device)
         take_step = adamw if self._kind == "adamw" else adam
         take_step(
             list(trained.values()),
@@ -218,6 +221,6 @@ class LocalOptimizer:
         parameter.mul_(1 - rate * decay)
         parameter.addcdiv_(first_moment, denominator, value=-rate / (1 - _BETA_1**steps))
 
-
-def _suits_fused_kernel(tensor: Tensor) -> bool:
-    return tensor.is_cpu and tensor.dtype == torch.float32 and tensor.is_contiguous()
+    def _suits_fused_kernel(self, tensor: Tensor) -> bool:
+        is_allowed = tensor.is_cuda or (self._may_fuse and tensor.is_cpu)
+        return is_allowed and tensor.dtype == torch.float32 and tensor.is_contiguous()

@@ -2,7 +2,7 @@
 
 import hashlib
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Collection, Iterable, Iterator, Sequence, Sized
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, cast
@@ -24,6 +24,8 @@ from fedbucket.networks.pytorch.snapshots import resume, snapshot, tensors_of
 from fedbucket.networks.pytorch.task import Task, seed_torch
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm
 from fedbucket.protocol.settings import TrainSettings
+
+_MAX_UNREAD_LOSSES = 1024
 
 
 def fit(
@@ -97,7 +99,7 @@ def fit(
     # If there is a checkpoint, this restores the module's weights and the optimizer in place.
     progress = resume(checkpointer, tensors_of(module), optimizer)
     taken = progress.get("steps", 0)
-    loss_sums = progress.get("totals", [0.0] * len(rows_by_epoch))
+    loss_sums = _LossSums(progress.get("totals", [0.0] * len(rows_by_epoch)))
     warmup_steps = min(statistics.warmup_steps, steps - 1)  # the last step has the full rate
     with task.blamed("training"):  # turns an error in the task's code into a TaskError
         for epoch in range(len(rows_by_epoch)):
@@ -113,14 +115,36 @@ def fit(
                 optimizer.step(rate_share=min(1.0, (taken + 1) / (warmup_steps + 1)))
                 optimizer.zero_grad()  # frees the gradients before a checkpoint, and after the last step
                 taken += 1
-                loss_sums[epoch] += mean_loss * row_count
-                checkpointer.step_done(partial(_checkpoint, module, optimizer, {"steps": taken, "totals": loss_sums}))
+                loss_sums.add(epoch, mean_loss, row_count)
+                checkpointer.step_done(partial(_checkpoint, module, optimizer, taken, loss_sums))
+        totals = loss_sums.read()
     if exact_weights is not None:
         for name, parameter in module.named_parameters(remove_duplicate=False):
             exact_weights[name] = optimizer.masters.find_exact(parameter)
     if denominators is not None:
         denominators.update(_name_denominators(module, optimizer))
-    return [total / rows for total, rows in zip(loss_sums, rows_by_epoch, strict=True)]
+    return [total / rows for total, rows in zip(totals, rows_by_epoch, strict=True)]
+
+
+class _LossSums:
+    """Each epoch's summed loss. A GPU's losses are read together, because every read waits until it is idle."""
+
+    def __init__(self, totals: list[float]) -> None:
+        self._totals = totals
+        self._unread: list[tuple[int, torch.Tensor, int]] = []
+
+    def add(self, epoch: int, mean_loss: torch.Tensor, rows: int) -> None:
+        self._unread.append((epoch, mean_loss.detach(), rows))
+        if mean_loss.is_cpu or len(self._unread) == _MAX_UNREAD_LOSSES:
+            self.read()
+
+    def read(self) -> list[float]:
+        if self._unread:
+            losses = torch.cat([loss.reshape(1) for _, loss, _ in self._unread]).tolist()
+            for (epoch, _, rows), loss in zip(self._unread, losses, strict=True):
+                self._totals[epoch] += loss * rows
+            self._unread.clear()
+        return self._totals
 
 
 class _Batching(NamedTuple):
@@ -168,8 +192,8 @@ def _normalises_batches(module: Module) -> bool:
     return any(is_batch_norm(layer) and layer.training for layer in module.modules())
 
 
-def _checkpoint(module: Module, optimizer: LocalOptimizer, progress: Mapping[str, Any]) -> Checkpoint:
-    return snapshot(tensors_of(module), optimizer, progress)
+def _checkpoint(module: Module, optimizer: LocalOptimizer, steps: int, loss_sums: _LossSums) -> Checkpoint:
+    return snapshot(tensors_of(module), optimizer, {"steps": steps, "totals": loss_sums.read()})
 
 
 def digest(tensors: Iterable[torch.Tensor]) -> str:
@@ -221,7 +245,7 @@ def _differentiate_batches(
     settings: TrainSettings,
     initial_weights: list[torch.Tensor],
     device: str,
-) -> Iterator[tuple[float, int]]:
+) -> Iterator[tuple[torch.Tensor, int]]:
     """Compute each batch's gradient into the weights' `grad`, and yield the batch's mean loss and size."""
     if settings.micro_batch is None:  # no gradient accumulation
         for parts in load_batches(task, dataset, batch_sampler=sampler, generator=sampler.generator):
@@ -229,7 +253,7 @@ def _differentiate_batches(
             with use_precision(settings, device):
                 loss = compute_loss(task, module, parts, device)
             torch.autograd.backward(loss + _proximal_penalty(module, initial_weights, settings.proximal_mu))
-            yield loss.item(), sum(part.rows for part in parts)
+            yield loss, sum(part.rows for part in parts)
         return
     # Draw the indices through a DataLoader here too. A DataLoader consumes random numbers from the generator, so
     # without it the batches would differ from the batches of a run without `micro_batch`.

@@ -135,7 +135,8 @@ class AdamModel:
     def _differentiate(self, rows: Tensor) -> float:
         if self._settings.micro_batch is not None:
             indices = rows.tolist()
-            return accumulate_gradient(self.task, self.module, self._dataset, indices, self._settings, self._device)
+            loss = accumulate_gradient(self.task, self.module, self._dataset, indices, self._settings, self._device)
+            return loss.item()
         loss = self._compute_loss(rows)
         if loss.requires_grad:
             torch.autograd.backward(loss)
