@@ -9,13 +9,13 @@ import pytest
 from tests.support.checkout import ROOT
 
 
-@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("file", "marks"),
     [
-        pytest.param("public_calls.py", "not slow", marks=pytest.mark.slow),
-        ("placement.py", "not slow"),
-        pytest.param("public_calls.py", "slow", marks=pytest.mark.slow),
+        ("kernels.py", "not slow"),
+        pytest.param("public_calls.py", "not slow", marks=[pytest.mark.lengthy, pytest.mark.slow]),
+        pytest.param("placement.py", "not slow", marks=pytest.mark.lengthy),
+        pytest.param("public_calls.py", "slow", marks=[pytest.mark.lengthy, pytest.mark.slow]),
     ],
 )
 def test_on_a_stand_in(file, marks, tmp_path):

@@ -2,42 +2,45 @@
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol.added_scaling import HUGE_VALUE, LARGE_VALUE, TINY_VALUE, FirstLook, Size, is_for_targets
-from fedbucket.protocol.centres import INDICATOR_WEIGHT, OFFSET_WEIGHT, CentredLayer, Centres
+from fedbucket.protocol.centres import INDICATOR_WEIGHT, OFFSET_WEIGHT, Centres
 from fedbucket.protocol.scales import BINS, KNOTS, MISSING_BIN, ONE_BIN, ZERO_BIN, ScaleSearch
 
 Values = NDArray[np.float64]
 
 
 @np.errstate(all="ignore")  # no value may cause an error
-def describe_offsets(centres: Centres, mean_inputs: Mapping[str, Values], slots: int) -> Values:
+def describe_offsets(
+    centres: Centres, mean_inputs: Mapping[str, Any], slots: int, xp: Any = np, device: object = "cpu"
+) -> Any:
     """Return each slot's statistics, shape (slots, centres.size). A row has NaN if an offset's length is not finite.
 
     Args:
-        mean_inputs: by layer, each slot's input averaged over its positions, shape (slots, width). A layer that is
-            missing here gets zeros.
+        mean_inputs: by layer, each slot's input averaged over its positions: shape (slots, width), float64. A layer
+            that is missing here gets zeros.
+        xp, device: the library of the arrays, NumPy or torch, and their device.
     """
     parts = []
     for layer in centres.layers:
         if layer.name in mean_inputs:
-            parts.append(_describe_layer(layer, mean_inputs[layer.name]))
+            offsets = mean_inputs[layer.name] - xp.asarray(layer.centre, dtype=xp.float64, device=device)
+            parts += _describe_layer(offsets, layer.radius, xp)
         else:
-            parts.append(np.zeros((slots, layer.size)))
-    return np.concatenate(parts, axis=1) / math.sqrt(len(parts))
+            parts.append(xp.zeros((slots, layer.size), dtype=xp.float64, device=device))
+    return xp.concat(parts, axis=1) / math.sqrt(len(centres.layers))
 
 
-def _describe_layer(layer: CentredLayer, mean_inputs: Values) -> Values:
-    offsets = mean_inputs - layer.centre
-    lengths = np.sqrt(np.square(offsets).sum(axis=1, keepdims=True))
-    lengths[np.isinf(lengths)] = np.nan
-    clipped = offsets / np.maximum(lengths, layer.radius)
-    is_inside = lengths < layer.radius
-    indicators = np.hstack([is_inside, ~is_inside])
-    return np.hstack([OFFSET_WEIGHT * clipped, INDICATOR_WEIGHT * indicators])
+def _describe_layer(offsets: Any, radius: float, xp: Any) -> list[Any]:
+    lengths = xp.sqrt(xp.square(offsets).sum(axis=1, keepdims=True))
+    lengths = xp.where(xp.isinf(lengths), math.nan, lengths)
+    clipped = offsets / lengths.clip(min=radius)
+    is_inside = xp.asarray(lengths < radius, dtype=xp.float64)
+    return [OFFSET_WEIGHT * clipped, INDICATOR_WEIGHT * is_inside, INDICATOR_WEIGHT * (1 - is_inside)]
 
 
 @np.errstate(all="ignore")

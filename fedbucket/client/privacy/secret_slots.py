@@ -25,6 +25,9 @@ PADDING_SLOT = -1  # marks a slot that is padding
 LANES = 16
 _BASE_MARGIN = 2.0**-40  # the part of the rounding margin that does not grow with the slots or the dimension
 _FLOAT64_EPSILON = 2.0**-52  # twice the relative rounding error of one operation
+# The limits of a factored sum, which adds the terms of the examples' gradients instead of the gradients themselves.
+MAX_PRODUCT_TERMS = 2**16  # the terms that one matrix product adds
+MAX_CANCELLATION = 2.0**8  # the total norm of a clipped gradient's terms, in clip norms
 
 Slots = NDArray[np.int64]
 """The index of the row in each slot, or `PADDING_SLOT` for padding; shape (slots,)."""
@@ -89,7 +92,7 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
     return slots
 
 
-def rounding_margin(slots: int, dimension: int) -> float:
+def rounding_margin(slots: int, dimension: int, *, may_cancel: bool = False) -> float:
     """Return the fraction by which gradients are clipped below the clip norm C, so that the bound survives rounding.
 
     With S slots and d coordinates, the margin covers two errors:
@@ -99,6 +102,10 @@ def rounding_margin(slots: int, dimension: int) -> float:
       have such an error, so their distance grows by less than (S + 8)²·2⁻⁵²·C.
     - The norm by which a gradient is clipped has a relative error below d·2⁻⁵³.
 
+    If the gradients are added as terms that `may_cancel`, matrix products first add up to K = `MAX_PRODUCT_TERMS` terms
+    each. One slot's terms total at most RC, with R = `MAX_CANCELLATION`. That adds an error below (K + 8)·2⁻⁵³·SRC to
+    each of the two sums.
+
     Raises:
         ValueError: the margin exceeds half of C, which happens from about 47 million slots.
     """
@@ -107,4 +114,6 @@ def rounding_margin(slots: int, dimension: int) -> float:
         raise ValueError(
             f"slots: expected at most 47 million, got {slots}: float64 rounding would exceed the effect of one example"
         )
+    if may_cancel:
+        margin += (MAX_PRODUCT_TERMS + 8) * slots * MAX_CANCELLATION * _FLOAT64_EPSILON
     return margin

@@ -2,14 +2,20 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from typing import Any
 
 import torch
 from torch.nn import Module
 
 from fedbucket.client.device import check_device
+from fedbucket.client.memory import memory_bytes
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
+
+# The compute capabilities of NVIDIA's data-centre GPUs with fast float64. On the others, it is 32 to 64 times slower.
+_FAST_FLOAT64 = {(6, 0), (7, 0), (8, 0), (9, 0), (10, 0)}
+_GPU_CHUNK_SHARE = 1 / 32  # of the total memory
 
 
 def find_module_device(module: Module) -> str:
@@ -30,6 +36,27 @@ def has_float64(device: str) -> bool:
     except TypeError:
         return False
     return True
+
+
+@cache
+def has_fast_float64(gpu: torch.device) -> bool:
+    """Return whether a GPU multiplies matrices about as fast in float64 as in float32."""
+    return gpu.type != "cuda" or torch.cuda.get_device_capability(gpu) in _FAST_FLOAT64
+
+
+@cache
+def count_gpu_memory(gpu: torch.device) -> int:
+    """Return the bytes of a GPU's total memory. Its free memory could depend on the examples."""
+    if gpu.type == "cuda":
+        return int(torch.cuda.get_device_properties(gpu).total_memory)
+    return memory_bytes()  # Apple's GPUs share the main memory
+
+
+def count_chunk(device: torch.device, on_cpu: int, element_bytes: int = 8) -> int:
+    """Return how many elements to work on at a time. A CPU needs them in its cache, and a GPU needs few kernels."""
+    if device.type == "cpu":
+        return on_cpu
+    return int(_GPU_CHUNK_SHARE * count_gpu_memory(device)) // element_bytes
 
 
 def choose_rehearsal_device(model_device: str, *, is_private: bool) -> tuple[str, list[Notice]]:

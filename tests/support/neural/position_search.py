@@ -21,6 +21,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.client.privacy.secret_slots import Slots, count_slots, random_slots
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
 from fedbucket.networks.pytorch.task import Task
+from tests.support.neural.cancelling import draw_cancelling_case, without_allowance
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, slots_without_row, use_float32_sums
 from tests.support.neural.position_models import BODIES
 from tests.support.neural.uneven import uneven_rounding
@@ -40,6 +41,9 @@ UNEVEN_SHARE = 1 / 3  # the share of comparisons in which rounding is forced to 
 FLOAT32_SHARE = 1 / 2  # the share of comparisons that add gradients in float32, as is done for large models
 SPARSE_SHARE = 1 / 2  # the share of comparisons in which a third of the slots are empty, as under DP-SGD
 CONTROL_MICRO_BATCH = 64  # at this size, rounding depends on a row's position on most processors
+MAX_MOVEMENT = 1.001  # the most that one row may move the gradient sum, in clip norms, with a margin for rounding
+CANCELLING = "cancelling_terms"
+CANCELLING_CASES = 8  # per comparison, because only some cases exceed the bound without the allowance
 
 
 @dataclass(frozen=True)
@@ -50,7 +54,8 @@ class RowEffect:
         layer: the kind of layer.
         movement: the change of the sum of clipped gradients, in clip norms.
         count: the change of the number of correct predictions.
-        control: the change of the sum without slots, where all later rows move up by one position.
+        control: the change of the sum without slots, where all later rows move up by one position. For `CANCELLING`,
+            the change without the allowance for cancelling terms.
     """
 
     layer: str
@@ -63,6 +68,7 @@ def search(seed: int, device: str = "cpu") -> Iterator[RowEffect]:
     """Yield comparisons forever. The seed determines them, apart from the rounding of the machine's kernels."""
     draw = Random(seed)
     while True:
+        yield compare_cancelling(draw, device)
         for layer in BODIES:
             with uneven_rounding(draw.random() < UNEVEN_SHARE), use_float32_sums(draw.random() < FLOAT32_SHARE):
                 compared = compare(draw, layer, device)
@@ -104,16 +110,26 @@ def compare(draw: Random, layer: str, device: str) -> RowEffect:
     return RowEffect(layer, moved, abs(correct_before - correct_after), control)
 
 
+def compare_cancelling(draw: Random, device: str) -> RowEffect:
+    """Measure the largest effect of removing one row from a wide layer whose terms cancel."""
+    cases = [draw_cancelling_case(draw, device) for _ in range(CANCELLING_CASES)]
+    movement = max(case.measure_movement() for case in cases)
+    with without_allowance():
+        control = max(case.measure_movement() for case in cases)
+    return RowEffect(CANCELLING, movement, count=0, control=control)
+
+
 def collect_comparisons(
     seconds: float, comparisons: Iterator[RowEffect], clock: Callable[[], float]
 ) -> list[RowEffect]:
-    """Collect comparisons for `seconds`, and then until a control exceeds CONTROL or its attempts run out."""
+    """Collect comparisons for `seconds`, and then until both controls exceed their bounds or the attempts run out."""
     end = clock() + seconds
     results = [next(comparisons)]
 
     def awaits_control() -> bool:
-        largest_control = max(comparison.control for comparison in results)
-        return largest_control <= CONTROL and len(results) < MAX_CONTROL_ATTEMPTS
+        slots_matter = any(effect.control > CONTROL for effect in results if effect.layer != CANCELLING)
+        allowance_matters = any(effect.control > MAX_MOVEMENT for effect in results if effect.layer == CANCELLING)
+        return not (slots_matter and allowance_matters) and len(results) < MAX_CONTROL_ATTEMPTS
 
     while clock() < end or awaits_control():
         results.append(next(comparisons))

@@ -38,7 +38,7 @@ from fedbucket.client.privacy.secret_slots import PADDING_SLOT, Slots, rounding_
 from fedbucket.networks.pytorch.data.structures import as_batch, count_rows, list_tensors, map_tensors
 from fedbucket.networks.pytorch.per_example import float32_sum
 from fedbucket.networks.pytorch.per_example.failing_slots import run_without_failures
-from fedbucket.networks.pytorch.per_example.gradients import Dense, Gradient, Product, add_clipped
+from fedbucket.networks.pytorch.per_example.gradients import Dense, Gradient, Product, Validity, add_clipped, may_cancel
 from fedbucket.networks.pytorch.per_example.kernel_probe import needs_single_rows
 from fedbucket.networks.pytorch.per_example.layer_hooks import (
     Layer,
@@ -52,7 +52,6 @@ from fedbucket.networks.pytorch.per_example.layer_inputs import InputObserver
 from fedbucket.networks.pytorch.per_example.micro_batch import (
     count_gradient_bytes,
     guard_memory,
-    total_memory,
     usual_micro_batch,
 )
 from fedbucket.networks.pytorch.per_example.model_state import LoadBase, ModelState
@@ -88,13 +87,6 @@ class ClippedSum(NamedTuple):
 
     tensors: dict[str, Tensor]
     non_finite: int
-
-
-class _PassResult(NamedTuple):
-    """A micro-batch's unclipped gradients, and for each slot whether its values were valid."""
-
-    gradients: list[Gradient | Product]
-    is_valid: Tensor
 
 
 def warn_of_zeroed_examples(non_finite: int, examples: int, error: BaseException | None = None) -> None:
@@ -234,8 +226,7 @@ class ClippedGradients:
         device = list_tensors(inputs)[0].device
         example_size = _count_values(inputs)
         dimension = sum(total.numel() for total in sums.values())
-        relative_margin = rounding_margin(all_slots or len(slots), dimension)
-        max_norm = self._clip_norm * (1 - relative_margin)
+        find_margin = partial(rounding_margin, all_slots or len(slots), dimension)
         pin_threads()  # an example's rounding also depends on the number of threads
 
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
@@ -254,15 +245,16 @@ class ClippedGradients:
             batch = next(micro_batches(len(slots), batch_size, slots_done))
             rows = checkpointed[SLOTS][batch].numpy()  # the index of each slot's example, or `PADDING_SLOT`
             run_pass = partial(self._run_pass, state, inputs, targets)
-            (gradients, is_valid), remaining = run_without_failures(run_pass, rows, device)
-            is_occupied = torch.from_numpy(remaining != PADDING_SLOT) & is_valid
+            gradients, remaining = run_without_failures(run_pass, rows, device)
+            is_occupied = torch.from_numpy(remaining != PADDING_SLOT)
             with guard_memory(len(rows), parameters, self._layers):
                 # In some builds of torch, functions such as `sin` round a row differently depending on the other rows.
                 # The pass above has recorded which functions the model calls.
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
                     continue  # discard these gradients, and repeat the slots one at a time
-                non_finite += self._clip_and_add(sums, gradients, is_occupied.to(device), max_norm)
+                max_norm = self._clip_norm * (1 - find_margin(may_cancel=may_cancel(gradients)))
+                non_finite += self._clip_and_add(sums, gradients, is_occupied, max_norm)
             non_finite += int((rows != PADDING_SLOT).sum()) - int(is_occupied.sum())
             del gradients  # otherwise two micro-batches would be in memory
 
@@ -277,9 +269,9 @@ class ClippedGradients:
             self._layers = self._find_tapped_layers(self._record_state(), inputs, targets)
         return self._micro_batch or usual_micro_batch(self._model, self._layers, _count_values(inputs))
 
-    def has_room_for(self, slots: int) -> bool:
-        """Return whether the gradients of `slots` examples fit into memory, for the shapes of the last pass."""
-        return count_gradient_bytes(slots, self._list_trained(), self._layers or {}) <= total_memory()
+    def count_gradient_bytes(self) -> int:
+        """Return the memory that one example's gradients take, for the shapes of the last pass."""
+        return count_gradient_bytes(self._list_trained(), self._layers or {})
 
     def measure_norms(self, inputs: Any, targets: Any) -> Tensor:
         """Return each example's gradient norm before clipping: shape (n,), float64. It is exact, and not private."""
@@ -288,18 +280,16 @@ class ClippedGradients:
             self._layers = self._find_tapped_layers(state, inputs, targets)
         squares = []
         with guard_memory(count_rows(inputs), self._list_trained(), self._layers):
-            gradients, is_valid = self._compute_gradients(state, inputs, targets)
-            for gradient in gradients:
+            for gradient in self._compute_gradients(state, inputs, targets):
                 parts: Sequence[Gradient]
                 if isinstance(gradient, Product):
                     parts = gradient.to_dense(slice(None))  # multiply the factors out, for all examples
                 else:
                     parts = [gradient]
                 squares += [part.squared_norms().detach() for part in parts]
-        norms = torch.stack(squares).sum(dim=0).sqrt()
-        return norms.masked_fill(~is_valid.to(norms.device), torch.nan)
+        return torch.stack(squares).sum(dim=0).sqrt()
 
-    def _run_pass(self, state: ModelState, inputs: Any, targets: Any, rows: Slots) -> _PassResult:
+    def _run_pass(self, state: ModelState, inputs: Any, targets: Any, rows: Slots) -> list[Gradient | Product]:
         with guard_memory(len(rows), self._list_trained(), self._layers or {}):
             return self._compute_gradients(state, fill_slots(inputs, rows), fill_slots(targets, rows))
 
@@ -347,7 +337,7 @@ class ClippedGradients:
                 self._compute_gradients(state, zero_inputs, zero_targets)
         return layers
 
-    def _compute_gradients(self, state: ModelState, inputs: Any, targets: Any) -> _PassResult:
+    def _compute_gradients(self, state: ModelState, inputs: Any, targets: Any) -> list[Gradient | Product]:
         """Return the unclipped per-example gradients of one micro-batch."""
         parameters = self._arrange_trained_in_memory()
         layers = self._layers or {}
@@ -379,7 +369,7 @@ class ClippedGradients:
             gradients.append(layer.gradient(name, layer.bias, layer_inputs[name], deltas[name]))
         for name, gradient in untapped_gradients.items():
             gradients.append(Dense(name, gradient.reshape(count_rows(inputs), -1)))
-        return _PassResult(gradients, is_valid.cpu())
+        return [*gradients, Validity(is_valid)]
 
     def _differentiate(
         self, tapped: dict[str, Tensor], untapped: dict[str, Tensor], taps: Taps, inputs: Any, targets: Any
@@ -444,7 +434,7 @@ def _differentiate_example(
         first_tap = len(untapped)
         untapped_gradients = dict(zip(untapped, gradients[:first_tap], strict=True))
         deltas = dict(zip(zeros, gradients[first_tap:], strict=True))
-        is_valid = torch.tensor(data=True) if guard.has_invalid is None else ~guard.has_invalid
+        is_valid = loss.new_ones((), dtype=torch.bool) if guard.has_invalid is None else ~guard.has_invalid
         return loss, (untapped_gradients, deltas, taps.layer_inputs, is_valid)
 
     *_, auxiliary = vjp(forward_and_backward, untapped, zeros, has_aux=True)

@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedbucket.networks.pytorch.data.object_graph import walk_objects
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors, map_tensors
+from fedbucket.networks.pytorch.devices import count_gpu_memory
 from fedbucket.networks.pytorch.per_example.layer_hooks import Loss
 from fedbucket.networks.pytorch.per_example.micro_batch import total_memory
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck
@@ -28,9 +29,7 @@ _COPIES = 2  # of the largest tensor, which are alive at once: an operation's in
 
 def count_usable_bytes(device: torch.device) -> int:
     """Return how much of a device's total memory the examples may take."""
-    if device.type == "cuda":
-        return int(_USABLE_SHARE * torch.cuda.get_device_properties(device).total_memory)
-    return int(_USABLE_SHARE * total_memory())
+    return int(_USABLE_SHARE * (total_memory() if device.type == "cpu" else count_gpu_memory(device)))
 
 
 def is_large(size: int, usable_bytes: int) -> bool:

@@ -179,7 +179,7 @@ class GeneralPath:
                     total[: len(gradient)].add_(gradient, alpha=clip_factor)
                     norms.append(norm)
                     for part in statistics:
-                        part.add_to({INPUTS: total[-self._observer.size :]}, factors=torch.ones(1))
+                        part.add_to({INPUTS: total[-self._observer.size :]}, factors=total.new_ones(1))
         if tally is not None:
             tally += tally.new_tensor(tally_norms(np.array(norms), clip_norm))
         return len(rows) - len(norms)

@@ -4,17 +4,20 @@ Each type of layer uses the form in which its gradients' norms and weighted sum 
 
 The gradient of a linear layer's weight is Σ_t δ_t x_tᵀ over the layer's input rows x_t for one example, with δ the
 gradient of its output (Goodfellow, "Efficient Per-Example Gradient Computations", 2015). A convolution is a linear
-layer on patches. In every form, the norm is measured on the same vector that is added to the sum.
+layer on patches. In every form, the measured norm bounds that of the vector that is added to the sum.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from fedbucket.client.privacy.bounded_step import TALLY, tally_norms
+from fedbucket.client.privacy.secret_slots import MAX_CANCELLATION, MAX_PRODUCT_TERMS
+from fedbucket.networks.pytorch.devices import count_chunk, has_fast_float64
 
 Sums = Mapping[str, Tensor]
 """The float64 sum over all examples, by parameter name."""
@@ -22,6 +25,10 @@ Sums = Mapping[str, Tensor]
 _FLOAT64_CHUNK = 2**18  # elements converted at a time: 2 MiB, which fit into a core's second-level cache
 _SMALLEST_FACTOR_SQUARE = 2.0**-900  # far above what a float64 sum of squares can lose by underflow
 _PRODUCT_CHUNK = 2**24  # elements formed at a time: 64 MiB in float32
+_FACTOR_CHUNK = 2**20  # elements of a layer's factors that are converted at a time: 8 MiB
+_ROUNDING_ALLOWANCE = 2.0**-52  # twice the relative error of one operation in float64
+_MAX_CPU_ROWS = 32  # with more input rows per example, a CPU is faster at multiplying out in float32
+_MIN_CPU_SAVING = 4  # a CPU also needs the factors to be this many times smaller than the gradient
 
 
 class Gradient(Protocol):
@@ -51,10 +58,8 @@ class Dense:
     channels_last: bool = False
 
     def squared_norms(self) -> Tensor:
-        squares = torch.zeros(len(self.values), dtype=torch.float64, device=self.values.device)
-        for columns in self._slices():
-            squares += _squared_row_norms(self.values[:, columns].double())
-        return squares
+        squares = (_squared_row_norms(self.values[:, columns].double()) for columns in self._slices())
+        return reduce(Tensor.add_, squares)
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
         if not self.channels_last:
@@ -73,43 +78,24 @@ class Dense:
             total[columns].addmv_(self.values[:, columns].double().T, factors)
 
     def _slices(self) -> list[slice]:
-        width = max(1, _FLOAT64_CHUNK // len(self.values))
-        return [slice(start, start + width) for start in range(0, self.values.shape[1], width)]
+        examples, size = self.values.shape
+        return _split(size, count_chunk(self.values.device, _FLOAT64_CHUNK) // examples)
 
 
 @dataclass(frozen=True)
-class Outer:
-    """The gradients of a layer with one input row per example: δxᵀ for its weight, and δ for its bias.
+class Validity:
+    """A gradient without coordinates. Its norm is NaN where `is_valid` is false, so those examples count as 0."""
 
-    The outer products are never formed: ‖δxᵀ‖ = ‖δ‖‖x‖, and their weighted sum is one matrix product.
-
-    Attributes:
-        deltas: δ, shape (examples, out), float64.
-        rows: x, shape (examples, in), float64.
-    """
-
-    weight: str
-    bias: str | None
-    deltas: Tensor
-    rows: Tensor
+    is_valid: Tensor
 
     def squared_norms(self) -> Tensor:
-        input_squares = _squared_row_norms(self.rows)
-        if self.bias is not None:
-            input_squares = input_squares + 1  # a bias is a weight on the constant input 1
-        # In a float64 model, one factor's square can underflow although the product is large.
-        delta_squares = _squared_row_norms(self.deltas).clamp(min=_SMALLEST_FACTOR_SQUARE)
-        return delta_squares * input_squares.clamp(min=_SMALLEST_FACTOR_SQUARE)
+        return torch.where(self.is_valid, 0.0, torch.nan).double()
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
-        deltas = self.deltas * factors[:, None]
-        total = sums[self.weight].view(deltas.shape[1], -1)
-        total.addmm_(deltas.T, self.rows)
-        if self.bias is not None:
-            sums[self.bias].add_(deltas.sum(0))
+        pass
 
-    def blank(self, examples: Tensor) -> "Outer":
-        return Outer(self.weight, self.bias, _zero_examples(self.deltas, examples), _zero_examples(self.rows, examples))
+    def blank(self, examples: Tensor) -> "Validity":
+        return self
 
 
 @dataclass(frozen=True)
@@ -142,9 +128,7 @@ class LookupGradient:
         return LookupGradient(self.name, self.indices, _zero_examples(self.values, examples))
 
     def _slices(self) -> list[slice]:
-        chunk_size = max(1, _FLOAT64_CHUNK // self.values[0].numel())
-        starts = range(0, len(self.values), chunk_size)
-        return [slice(start, start + chunk_size) for start in starts]
+        return _split(len(self.values), count_chunk(self.values.device, _FLOAT64_CHUNK) // self.values[0].numel())
 
 
 @dataclass(frozen=True)
@@ -157,6 +141,7 @@ class Product:
         deltas: δ, shape (examples, T, out).
         layer_inputs: the layer's inputs, with the examples on the first axis.
         rows: turns these inputs into x, shape (examples, T, in).
+        input_width: the length of one row of x.
         channels_last: whether the weight is a kernel, and x has the order of `view_channels_last`.
     """
 
@@ -165,6 +150,7 @@ class Product:
     deltas: Tensor
     layer_inputs: Tensor
     rows: Callable[[Tensor], Tensor]
+    input_width: int
     channels_last: bool = False
 
     def to_dense(self, examples: slice) -> list[Dense]:
@@ -177,29 +163,95 @@ class Product:
         return gradients
 
 
-def linear_gradient(weight: str, bias: str | None, layer_inputs: Tensor, delta: Tensor) -> Outer | Product:
+@dataclass(frozen=True)
+class Factored:
+    """A `Product` that is never multiplied out for single examples, and is computed in float64.
+
+    Its squared norm is Σ_s Σ_t (δ_s·δ_t)(x_s·x_t), and the weighted sum over all examples is one matrix product (Bu et
+    al., "Differentially Private Optimization on Large Model at Small Cost", 2023).
+
+    A coordinator can choose weights for which the terms δ_t x_tᵀ cancel, so that rounding decides both results. Their
+    errors grow with the *gross norm* Σ_t ‖δ_t‖‖x_t‖. So the squared norm is raised by a bound on its error, and the
+    norm counts as at least the gross norm divided by `MAX_CANCELLATION`. `rounding_margin` then covers the sum's error.
+    """
+
+    product: Product
+
+    def squared_norms(self) -> Tensor:
+        return torch.cat([self._bound_squares(examples) for examples in self._slices()])
+
+    def add_to(self, sums: Sums, factors: Tensor) -> None:
+        product = self.product
+        total = sums[product.weight]
+        for examples in self._slices():
+            deltas = (product.deltas[examples] * factors[examples, None, None]).flatten(0, 1)
+            rows = self._convert_rows(examples).flatten(0, 1)
+            if product.deltas.shape[1] == 1 and not product.channels_last:
+                total.view(len(total), -1).addmm_(deltas.T, rows)
+            else:  # `addmm_` may round the whole total once for every term
+                ordered = view_channels_last(total) if product.channels_last else total
+                ordered += (deltas.T @ rows).view(ordered.shape)
+            if product.bias is not None:
+                sums[product.bias].add_(deltas.sum(0))
+
+    def blank(self, examples: Tensor) -> "Factored":
+        deltas = _zero_examples(self.product.deltas, examples)
+        layer_inputs = _zero_examples(self.product.layer_inputs, examples)
+        return Factored(replace(self.product, deltas=deltas, layer_inputs=layer_inputs))
+
+    def _bound_squares(self, examples: slice) -> Tensor:
+        _, row_count, output_width = self.product.deltas.shape
+        row_products = _multiply_rows(self._convert_rows(examples))
+        if self.product.bias is not None:
+            row_products += 1  # a bias is a weight on the constant input 1
+        terms = row_products.mul_(_multiply_rows(self.product.deltas[examples].double()))  # (examples, T, T)
+        if row_count == 1:  # nothing can cancel
+            return terms.flatten()
+        gross_squares = terms.diagonal(dim1=1, dim2=2).sqrt().sum(1).square_()
+        roundings = self.product.input_width + output_width + row_count**2 + 2  # the most that a value passes through
+        squares = terms.sum((1, 2)).add_(gross_squares, alpha=roundings * _ROUNDING_ALLOWANCE)
+        return squares.maximum(gross_squares / MAX_CANCELLATION**2)
+
+    def _convert_rows(self, examples: slice) -> Tensor:
+        rows = self.product.rows(self.product.layer_inputs[examples])
+        return rows.to(torch.float64, memory_format=torch.contiguous_format)
+
+    def _slices(self) -> list[slice]:
+        examples, row_count, output_width = self.product.deltas.shape
+        example_size = row_count * (output_width + self.product.input_width)
+        fitting = count_chunk(self.product.deltas.device, _FACTOR_CHUNK) // example_size
+        return _split(examples, min(fitting, MAX_PRODUCT_TERMS // row_count))
+
+
+def may_cancel(gradients: Sequence[Gradient | Product]) -> bool:
+    """Return whether a sum adds several terms of one example separately. Only shapes decide that."""
+    return any(isinstance(gradient, Factored) and gradient.product.deltas.shape[1] > 1 for gradient in gradients)
+
+
+def linear_gradient(weight: str, bias: str | None, layer_inputs: Tensor, delta: Tensor) -> Factored | Product:
     """Return a linear layer's gradient from `layer_inputs`, shape (examples, …, in), and δ, (examples, …, out)."""
     inputs = _flatten_middle_axes(layer_inputs)
     deltas = _flatten_middle_axes(delta)
-    return _choose_form(weight, bias, inputs, deltas, to_rows=lambda rows: rows)
+    return _choose_form(Product(weight, bias, deltas, inputs, lambda rows: rows, input_width=inputs.shape[2]))
 
 
 def convolution_gradient(
     unfold: Callable[[Tensor], Tensor],
+    patch_size: int,
     weight: str,
     bias: str | None,
     layer_inputs: Tensor,
     delta: Tensor,
     *,
     channels_last: bool = False,
-) -> Outer | Product:
+) -> Factored | Product:
     """Return a convolution's gradient from `layer_inputs` and δ, both of shape (examples, images, channels, …).
 
     The axis "images" is the batch that the layer sees for one example. It usually has the length 1.
 
     Args:
-        unfold: cuts each image into T patches, and returns the shape (images, elements per patch, T).
-        channels_last: whether those elements have the order (row, column, channel).
+        unfold: cuts each image into T patches, and returns the shape (images, `patch_size`, T).
+        channels_last: whether a patch's elements have the order (row, column, channel).
     """
 
     def extract_patches(images: Tensor) -> Tensor:
@@ -209,9 +261,7 @@ def convolution_gradient(
 
     deltas_by_image = delta.flatten(3).transpose(2, 3)  # (examples, images, T, channels)
     deltas = deltas_by_image.flatten(1, 2)  # (examples, images·T, channels)
-    if channels_last:
-        return Product(weight, bias, deltas, layer_inputs, extract_patches, channels_last=True)
-    return _choose_form(weight, bias, layer_inputs, deltas, extract_patches)
+    return _choose_form(Product(weight, bias, deltas, layer_inputs, extract_patches, patch_size, channels_last))
 
 
 def view_channels_last(kernel: Tensor) -> Tensor:
@@ -233,8 +283,8 @@ def embedding_gradient(
         values = values.masked_fill(is_padding[:, :, None], 0.0)
 
     # Move the gradients of a repeated index to its first lookup.
-    is_same_index = indices[:, :, None] == indices[:, None, :]  # (examples, T, T)
-    first_lookups = is_same_index.byte().argmax(2)  # argmax returns the first match
+    sorted_indices, order = indices.sort(stable=True)
+    first_lookups = order.gather(1, torch.searchsorted(sorted_indices.contiguous(), indices.contiguous()))
     destinations = first_lookups[:, :, None].expand_as(values)
     merged = torch.zeros_like(values).scatter_add_(1, destinations, values)
     return LookupGradient(weight, indices, merged)
@@ -247,39 +297,38 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
 
     Args:
         gradients: the gradients of all parameters, for the same examples.
-        present: which slots (positions in the batch) hold an example instead of padding, shape (examples,).
+        present: which slots (positions in the batch) hold an example instead of padding: shape (examples,), on the CPU.
 
     Returns:
         The number of examples that were added as 0 because their gradient is not finite.
     """
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     others = [gradient for gradient in gradients if not isinstance(gradient, Product)]
-    squares = torch.zeros(len(present), dtype=torch.float64, device=present.device)
+    device = next(iter(sums.values())).device
+    squares = torch.zeros(len(present), dtype=torch.float64, device=device)
     for gradient in others:
         squares += gradient.squared_norms()
 
     # A `Product` must be multiplied out before its norm is known. To limit memory, do so for one chunk of examples at a
     # time. The other gradients are added at the end, when every example's clipping factor is known.
-    factors = torch.empty_like(squares)
-    finite = torch.empty_like(present)
-    product_size = 0  # per example: the gradients, and the input rows, which for a convolution can be far larger
+    factors = present.double().to(device, non_blocking=True)
+    product_size = 1  # per example: the gradients, and the input rows, which for a convolution can be far larger
     for product in products:
         _, row_count, output_width = product.deltas.shape
-        product_size += (output_width + row_count) * sums[product.weight].shape[1:].numel()
-    chunk_size = max(1, _PRODUCT_CHUNK // (1 + product_size))  # product_size may be 0
-    for start in range(0, len(present), chunk_size):
-        chunk = slice(start, start + chunk_size)
+        product_size += (output_width + row_count) * product.input_width
+    for chunk in _split(len(present), count_chunk(device, _PRODUCT_CHUNK, element_bytes=2) // product_size):
         dense_gradients = []
         for product in products:
             dense_gradients += product.to_dense(chunk)
         for dense in dense_gradients:
             squares[chunk] += dense.squared_norms()
         norms = squares[chunk].sqrt()
-        finite[chunk] = norms.isfinite()
-        clipping_factors = (target / norms).clamp_(max=1)
-        factors[chunk] = torch.where(finite[chunk] & present[chunk], clipping_factors, 0.0)
-        add_finite(sums, dense_gradients, finite[chunk], factors[chunk])
+        finite = norms.isfinite()
+        factors[chunk] *= torch.where(finite, (target / norms).clamp_(max=1), 0.0)
+        add_finite(sums, dense_gradients, finite, factors[chunk])
 
+    squares = squares.cpu()  # the only time that a pass waits for a GPU
+    finite = squares.isfinite()
     add_finite(sums, others, finite, factors)
     add_to_tally(sums, squares, present, target)
     return int((present & ~finite).sum())
@@ -288,19 +337,38 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
 def add_to_tally(sums: Sums, squared_norms: Tensor, present: Tensor, clip_norm: float) -> None:
     """Add the norms of the slots that hold an example to the tally of self-tuning, if `sums` has one."""
     if TALLY in sums:
-        norms = squared_norms.sqrt()[present].cpu().numpy()
-        sums[TALLY].add_(sums[TALLY].new_tensor(tally_norms(norms, clip_norm)))
+        tally = tally_norms(squared_norms.sqrt()[present].numpy(), clip_norm)
+        sums[TALLY].add_(torch.from_numpy(tally).to(sums[TALLY], non_blocking=True))
 
 
-def _choose_form(
-    weight: str, bias: str | None, inputs: Tensor, deltas: Tensor, to_rows: Callable[[Tensor], Tensor]
-) -> Outer | Product:
-    """Return the cheaper `Outer` form if each example has one input row, and otherwise a `Product`."""
-    if deltas.shape[1] == 1:  # `deltas` has the shape (examples, input rows, out)
-        delta_per_example = deltas[:, 0].double()
-        input_per_example = to_rows(inputs)[:, 0].double()
-        return Outer(weight, bias, delta_per_example, input_per_example)
-    return Product(weight, bias, deltas, inputs, to_rows)
+def _choose_form(product: Product) -> Factored | Product:
+    """Return the cheaper form. Only shapes, the dtype and the kind of device decide, so no example's values can."""
+    _, row_count, output_width = product.deltas.shape
+    if row_count == 1:
+        return Factored(product)
+    if product.deltas.dtype == torch.float64:  # the terms of its norm could underflow
+        return product
+    factor_size = row_count * (output_width + product.input_width)
+    weight_size = output_width * product.input_width
+    if product.deltas.is_cpu:
+        is_faster = row_count <= _MAX_CPU_ROWS and _MIN_CPU_SAVING * factor_size <= weight_size
+    else:
+        is_faster = has_fast_float64(product.deltas.device) and factor_size <= weight_size
+    return Factored(product) if is_faster and 0 < row_count <= MAX_PRODUCT_TERMS else product
+
+
+def _split(length: int, size: int) -> list[slice]:
+    """Return slices of at most `size` indices, but at least one, that cover `length`. There is always a first slice."""
+    size = max(1, size)
+    return [slice(start, start + size) for start in range(0, max(1, length), size)]
+
+
+def _multiply_rows(rows: Tensor) -> Tensor:
+    """Return the dot products of each example's rows: from shape (examples, T, width) to (examples, T, T)."""
+    if rows.shape[1] > 1:
+        return rows @ rows.mT
+    # In a float64 model, one factor's square can underflow although the product is large.
+    return _squared_row_norms(rows[:, 0]).clamp_(min=_SMALLEST_FACTOR_SQUARE)[:, None, None]
 
 
 def _squared_row_norms(rows: Tensor) -> Tensor:
@@ -314,9 +382,11 @@ def _flatten_middle_axes(tensor: Tensor) -> Tensor:
 
 def add_finite(sums: Sums, gradients: Sequence[Gradient], finite: Tensor, factors: Tensor) -> None:
     """Add the gradients that are `finite` to `sums`, each times its factor; both have shape (examples,)."""
-    if not finite.all():  # a factor of 0 is not enough, because 0·NaN is NaN
-        gradients = [gradient.blank(~finite) for gradient in gradients]
+    may_skip_blanking = finite.is_cpu and finite.all()  # reading from a GPU would cost more than blanking
+    non_finite = None if may_skip_blanking else ~finite.to(factors.device)
     for gradient in gradients:
+        if non_finite is not None:  # a factor of 0 is not enough, because 0·NaN is NaN
+            gradient = gradient.blank(non_finite)
         gradient.add_to(sums, factors)
 
 

@@ -241,7 +241,7 @@ class Taps(TorchFunctionMode):
         sides = (1, _one_side(stride)), (0, _one_side(padding)), (1, _one_side(dilation))
         images = functional.conv2d(input.unsqueeze(2), put_channels_last(kernel.unsqueeze(2)), offset, *sides)
         extract_patches = partial(cut_segments, weight.shape[2], *sides)
-        gradient = partial(convolution_gradient, extract_patches, channels_last=True)
+        gradient = partial(convolution_gradient, extract_patches, weight.shape[1:].numel(), channels_last=True)
         return self.tap(images.squeeze(2), weight, bias, input, gradient)
 
     def _conv2d(
@@ -258,12 +258,13 @@ class Taps(TorchFunctionMode):
         if isinstance(padding, str) or groups != 1 or input.ndim != 4:  # `unfold` cannot express these convolutions
             return functional.conv2d(input, weight, bias, stride, padding, dilation, groups)
         output = functional.conv2d(input, *self.detach_parameters(weight, bias), stride, padding, dilation)
-        channels_last = output.shape[2:].numel() >= MIN_PATCHES
+        # On a GPU, `unfold` starts a kernel for each image.
+        channels_last = not output.is_cpu or output.shape[2:].numel() >= MIN_PATCHES
         unfold: Callable[..., Tensor] = cut_patches if channels_last else functional.unfold
         extract_patches = partial(
             unfold, kernel_size=weight.shape[2:], stride=stride, padding=padding, dilation=dilation
         )
-        gradient = partial(convolution_gradient, extract_patches, channels_last=channels_last)
+        gradient = partial(convolution_gradient, extract_patches, weight.shape[1:].numel(), channels_last=channels_last)
         return self.tap(output, weight, bias, input, gradient)
 
     def _embedding(

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from fedbucket.client.privacy.bounded_step import INPUTS
 from fedbucket.client.privacy.input_statistics import Values, classify_sizes, count_bins, describe_offsets
-from fedbucket.networks.pytorch.per_example.gradients import Gradient, Sums, linear_gradient
+from fedbucket.networks.pytorch.per_example.gradients import Gradient, Sums, Validity, linear_gradient
 from fedbucket.networks.pytorch.per_example.layer_hooks import Layer
 from fedbucket.networks.pytorch.scaling.observation import ColumnRecorder, Recorded
 from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery
@@ -127,8 +127,8 @@ class _CentreObserver(InputObserver):
             width = len(layer.centre)
             if inputs is not None and inputs.numel() and inputs.shape[1:][-1:] == (width,):
                 by_position = inputs.detach().reshape(slots, -1, width)
-                mean_inputs[layer.name] = to_values(by_position.mean(dim=1, dtype=torch.float64))
-        return [_Vectors(describe_offsets(self._centres, mean_inputs, slots), device)]
+                mean_inputs[layer.name] = by_position.mean(dim=1, dtype=torch.float64)
+        return [_Vectors(describe_offsets(self._centres, mean_inputs, slots, torch, device))]
 
 
 class _ScaleObserver(InputObserver):
@@ -150,7 +150,7 @@ class _ScaleObserver(InputObserver):
             return []
         parts = list_columns(self._recorder, recorded, slots)
         if isinstance(self._query, FirstLook):
-            return [_Vectors(classify_sizes(self._query, parts), device)]
+            return [_Vectors(torch.from_numpy(classify_sizes(self._query, parts)).to(device))]
         return [_Histograms(parts, device, self._query)]
 
 
@@ -169,17 +169,14 @@ def list_columns(recorder: ColumnRecorder, recorded: Recorded, slots: int) -> li
 class _Vectors:
     """Each slot's vector of statistics. It is added unclipped for every example whose gradient counts."""
 
-    vectors: Values
-    device: torch.device
+    vectors: Tensor
 
     def squared_norms(self) -> Tensor:
         """Return 0, which leaves the gradient's norm as it is, or NaN, which makes the whole example count as 0."""
-        is_finite = np.isfinite(self.vectors).all(axis=1)
-        return torch.from_numpy(np.where(is_finite, 0.0, np.nan)).to(self.device)
+        return Validity(self.vectors.isfinite().all(dim=1)).squared_norms()
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
-        counted = self.vectors[to_values(factors) > 0]
-        sums[INPUTS].add_(torch.from_numpy(counted).sum(dim=0).to(self.device))
+        sums[INPUTS].add_(torch.where(factors[:, None] > 0, self.vectors, 0.0).sum(dim=0))
 
     def blank(self, examples: Tensor) -> "_Vectors":
         return self  # `add_to` skips these examples, because their factor is 0

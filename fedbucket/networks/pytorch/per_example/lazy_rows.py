@@ -16,6 +16,9 @@ position. With blocks of 16, slots 3 and 21 (positions 3 and 5) can share a pass
 that a row joins then depends on other rows, but that changes only the order of a float64 sum. `rounding_margin` covers
 the resulting rounding error.
 
+A GPU needs larger passes. Their size there follows from the row's layout and the GPU's total memory, and takes the
+place of the block size in a row's position. Rows wait where the data set has them, and a whole pass is moved at once.
+
 A row that `path_choice` does not vectorise is left out of all passes, and `general_path` adds its gradient.
 """
 
@@ -33,7 +36,14 @@ from torch import nn
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.bounded_step import TALLY
 from fedbucket.client.privacy.secret_slots import LANES, PADDING_SLOT, Slots, rounding_margin
-from fedbucket.networks.pytorch.data.structures import count_rows, describe_layout, join_rows, list_tensors, map_tensors
+from fedbucket.networks.pytorch.data.structures import (
+    count_rows,
+    describe_layout,
+    join_rows,
+    list_tensors,
+    map_tensors,
+    to_device,
+)
 from fedbucket.networks.pytorch.per_example.clipped_sum import (
     SLOTS,
     ClippedGradients,
@@ -59,11 +69,13 @@ from fedbucket.protocol.privacy.checks import require_positive
 
 _MAX_SHARED_SLOTS = 512  # the maximum number of slots whose rows share passes; no checkpoint can be saved in between
 _MAX_WAITING_BYTES = 2**24  # the memory limit for loaded rows that wait for their pass
+_MAX_GPU_WAITING_BYTES = 2**30
+_SHARED_GPU_PASSES = 4  # a GPU's pass is this many times smaller if shapes often differ, so that it has less padding
 _GENERAL_BLOCK = 16  # the number of rows on the general path between two chances to save a checkpoint
 _SPAN_BATCHES = 4  # the number of micro-batches in a span; a checkpoint can be saved only between spans
 
-_OpenPasses = defaultdict[tuple[Hashable, int], list[dict[int, Any]]]
-"""The passes being filled, by layout and block size. Each pass maps a position to its row."""
+_OpenPasses = defaultdict[tuple[Hashable, int, Hashable], list[dict[int, Any]]]
+"""The passes being filled, by layout, size and the rows' devices. Each pass maps a position to its row."""
 
 
 class Pass(NamedTuple):
@@ -97,19 +109,23 @@ class LazyRows:
     """A data set whose rows are loaded on demand, so that it is never in memory as a whole.
 
     Attributes:
-        load: returns (inputs, targets) of one row as a batch of one, on the model's device.
+        read: returns (inputs, targets) of one row as a batch of one, on any device.
         block: how many slots are computed at a time. It must not depend on the data.
         shares_passes: whether rows of different blocks share passes.
         is_common: whether many examples are expected to have an axis of a given length (see `PathChooser`).
-        sources: the data set and the task's functions, whose own generators `load` may draw from.
+        sources: the data set and the task's functions, whose own generators `read` may draw from.
+        device: the model's device.
+        follows_device: whether a GPU may compute larger passes than `block`.
     """
 
     count: int
-    load: Callable[[int], tuple[Any, Any]]
+    read: Callable[[int], tuple[Any, Any]]
     block: int
     shares_passes: bool = False
     is_common: Callable[[int], bool] | None = None
     sources: tuple[Any, ...] = field(default=(), repr=False, compare=False)
+    device: str | torch.device = "cpu"
+    follows_device: bool = False
 
     def __len__(self) -> int:
         return self.count
@@ -117,48 +133,73 @@ class LazyRows:
     def __getitem__(self, rows: Slots) -> "LazyRows":
         """Return the rows with these numbers, without loading them."""
 
-        def load_selected(index: int) -> Row:
-            return self.load(int(rows[index]))
+        def read_selected(index: int) -> Row:
+            return self.read(int(rows[index]))
 
-        return replace(self, count=len(rows), load=load_selected)
+        return replace(self, count=len(rows), read=read_selected)
+
+    def load(self, index: int) -> Row:
+        """Return a row on the model's device."""
+        row: Row = to_device(self.read(index), self.device)
+        return row
 
     def without_large_rows(self, chooser: PathChooser, *, with_gradient: bool = True) -> "LazyRows":
         """Return the rows, of which those that do not fit into memory alone fail when they are computed."""
 
-        def load_if_it_fits(index: int) -> Row:
-            return chooser.drop_if_too_large(self.load(index), with_gradient=with_gradient)
+        def read_if_it_fits(index: int) -> Row:
+            return chooser.drop_if_too_large(self.read(index), with_gradient=with_gradient)
 
-        return replace(self, load=load_if_it_fits)
+        return replace(self, read=read_if_it_fits)
 
-    def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], slots_done: int = 0) -> Iterator[Work]:
+    def plan_work(
+        self,
+        slots: Slots,
+        is_vectorised: Callable[[Row], bool],
+        slots_done: int = 0,
+        choose_gpu_batch: Callable[[Row], int | None] = lambda _: None,
+    ) -> Iterator[Work]:
         """Load the rows of the slots after `slots_done`, group them into passes, and yield them in portions."""
         waiting: _OpenPasses = defaultdict(list)
         general_rows: dict[int, Row] = {}
         waiting_bytes = 0
         work_start = slots_done
+        gpu_stop = 0  # the end of the last pass that is larger than a block
         for block in micro_batches(len(slots), self.block, slots_done):
-            row_numbers = slots[block]
-            for position in np.flatnonzero(row_numbers != PADDING_SLOT).tolist():
-                row = self.load(int(row_numbers[position]))
+            for slot in (block.start + np.flatnonzero(slots[block] != PADDING_SLOT)).tolist():
+                row = self.read(int(slots[slot]))
                 if has_no_inputs(row):
                     continue  # treated as an empty slot
-                if is_vectorised(row):
-                    matching_passes = waiting[describe_layout(row), len(row_numbers)]
-                    _assign_to_pass(matching_passes, position, row)
-                else:
-                    general_rows[block.start + position] = row
-                waiting_bytes += sum(tensor.numel() * tensor.itemsize for tensor in list_tensors(row))
+                tensors = list_tensors(row)
+                waiting_bytes += sum(tensor.numel() * tensor.itemsize for tensor in tensors)
+                if not is_vectorised(row):
+                    general_rows[slot] = to_device(row, self.device)
+                    continue
+                span = block
+                gpu_batch = choose_gpu_batch(row) if self.follows_device else None
+                if gpu_batch:
+                    span = self._locate_gpu_pass(slot, gpu_batch, len(slots))
+                    gpu_stop = max(gpu_stop, span.stop)
+                kind = (describe_layout(row), span.stop - span.start, tuple(tensor.device for tensor in tensors))
+                _assign_to_pass(waiting[kind], slot - span.start, row)
 
+            if block.stop < gpu_stop and waiting_bytes < _MAX_GPU_WAITING_BYTES:
+                continue
             # Rows on the general path share no pass, so they need not wait for later blocks.
             has_only_general_rows = not waiting and len(general_rows) >= _GENERAL_BLOCK
             is_full = block.stop - work_start >= _MAX_SHARED_SLOTS or waiting_bytes >= _MAX_WAITING_BYTES
             is_last = block.stop == len(slots)
             if has_only_general_rows or is_full or is_last or not self.shares_passes:
-                yield Work(block.stop, _join_passes(waiting), singles=general_rows)
+                yield Work(block.stop, _join_passes(waiting, self.device), singles=general_rows)
                 waiting = defaultdict(list)
                 general_rows = {}
                 waiting_bytes = 0
                 work_start = block.stop
+
+    def _locate_gpu_pass(self, slot: int, gpu_batch: int, slots: int) -> slice:
+        """Return the slots whose positions make up the pass of `slot`."""
+        size = max(LANES, gpu_batch // _SHARED_GPU_PASSES) if self.shares_passes else gpu_batch
+        start = slot - slot % size
+        return slice(start, min(start + size, slots))
 
 
 def count_examples(inputs: Any) -> int:
@@ -173,7 +214,7 @@ def split_stacked(inputs: Any, targets: Any) -> LazyRows:
         row: Row = map_tensors(itemgetter((index, np.newaxis)), (inputs, targets))  # a batch of one row
         return row
 
-    return LazyRows(count_rows(inputs), load_row, _GENERAL_BLOCK)
+    return LazyRows(count_rows(inputs), load_row, _GENERAL_BLOCK, device=list_tensors(inputs)[0].device)
 
 
 def _assign_to_pass(passes: list[dict[int, Any]], position: int, row: Row) -> None:
@@ -185,14 +226,14 @@ def _assign_to_pass(passes: list[dict[int, Any]], position: int, row: Row) -> No
     passes.append({position: row})
 
 
-def _join_passes(waiting: _OpenPasses) -> list[Pass]:
-    """Stack the rows that wait for each pass into one batch."""
+def _join_passes(waiting: _OpenPasses, device: str | torch.device) -> list[Pass]:
+    """Stack the rows that wait for each pass into one batch on the device."""
     passes = []
-    for (layout, block_size), open_passes in waiting.items():
+    for (layout, block_size, _), open_passes in waiting.items():
         for rows_by_position in open_passes:
             slots = np.full(block_size, PADDING_SLOT, dtype=np.int64)
             slots[list(rows_by_position)] = np.arange(len(rows_by_position))
-            inputs, targets = join_rows(list(rows_by_position.values()))
+            inputs, targets = to_device(join_rows(list(rows_by_position.values())), device)
             passes.append(Pass(layout, inputs, targets, slots))
     return passes
 
@@ -226,7 +267,7 @@ class LazyClippedGradients:
         self._clip_norm = require_positive("clip_norm", clip_norm)
         self._own_model = own_model or copy_trained(model)
         self.observer = observer or InputObserver()
-        self._by_shape: dict[tuple[Hashable, int], ClippedGradients] = {}
+        self._by_shape: dict[Hashable, ClippedGradients] = {}
         self.singles = 0
         self.error: BaseException | None = None
 
@@ -255,7 +296,8 @@ class LazyClippedGradients:
             all_slots: the number of slots in the whole sum, of which `slots` may be only a part. The clip norm is
                 reduced by a margin for rounding errors, which depends on this number.
         """
-        clip_norm = self._clip_norm * (1 - rounding_margin(all_slots, len(total)))
+        # Any row may change how the terms of other rows are added, whatever its own shape.
+        clip_norm = self._clip_norm * (1 - rounding_margin(all_slots, len(total), may_cancel=True))
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         # "slots" counts the finished slots. "key" seeds the random numbers of the rows on the general path.
         progress: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
@@ -267,21 +309,23 @@ class LazyClippedGradients:
 
         general = self._own_model.make_general_path(self._model, self._loss, self.observer)
         is_vectorised = choose_paths(general, self._own_model, rows)
-        rows = rows.without_large_rows(PathChooser(general, self._own_model))
+        chooser = PathChooser(general, self._own_model)
+        rows = rows.without_large_rows(chooser)
         self.singles = 0
         self.error = None
-        for work in rows.plan_work(slots, is_vectorised, progress["slots"]):
+        for work in rows.plan_work(slots, is_vectorised, progress["slots"], chooser.choose_gpu_batch):
             for layout, inputs, targets, pass_slots in work.passes:
-                if (layout, all_slots) not in self._by_shape:  # `clip_norm` depends on `all_slots`
-                    self._by_shape[layout, all_slots] = ClippedGradients(
+                kind = (layout, len(pass_slots), all_slots)  # `clip_norm` depends on `all_slots`
+                if kind not in self._by_shape:
+                    self._by_shape[kind] = ClippedGradients(
                         self._model,
                         self._loss,
                         clip_norm,
-                        rows.block,
+                        max(rows.block, len(pass_slots)),
                         in_float64=rows.shares_passes,
                         observer=self.observer,
                     )
-                vectorised = self._by_shape[layout, all_slots]
+                vectorised = self._by_shape[kind]
                 try:
                     progress["non_finite"] += vectorised.add_to(sums, inputs, targets, pass_slots, state=general.state)
                 except UnsupportedModel, MemoryError:
@@ -389,19 +433,22 @@ def bind_rows(
     own_model = own_model or copy_trained(model)
     observer = make_observer(model, query)
     lazy = LazyClippedGradients(model, loss, clip_norm, own_model, observer)
-    chooser = PathChooser(own_model.make_general_path(model, loss), own_model)
+    general = own_model.make_general_path(model, loss)
+    chooser = PathChooser(general, own_model)
     if isinstance(inputs, LazyRows):
-        _require_fitting_row(chooser, map(inputs.load, range(len(inputs))))
+        first_row = _find_fitting_row(chooser, map(inputs.read, range(len(inputs))))
+        if first_row is not None and choose_paths(general, own_model, inputs)(first_row):
+            chooser.choose_gpu_batch(first_row)  # as for stacked rows, the usual shape's trials precede the sums
         return RowSums(model, inputs, lazy, with_tally=with_tally)
     rows = split_stacked(inputs, targets)
     zero_row = fill_slots((inputs, targets), np.array([PADDING_SLOT]))  # an empty slot is filled with zeros
-    _require_fitting_row(chooser, [zero_row])
+    _find_fitting_row(chooser, [zero_row])
     if chooser.is_vectorised(zero_row):
         gradients = ClippedGradients(
             model,
             loss,
             clip_norm,
-            micro_batch,
+            micro_batch or chooser.choose_gpu_batch(zero_row),
             load_base=own_model.load_base,
             observer=observer,
             originals=own_model.loaded,
@@ -413,14 +460,15 @@ def bind_rows(
     return RowSums(model, rows, lazy, with_tally=with_tally)
 
 
-def _require_fitting_row(chooser: PathChooser, rows: Iterable[Row]) -> None:
-    """Raise UnsupportedModel if there are rows to compute, and none of them fits into memory."""
+def _find_fitting_row(chooser: PathChooser, rows: Iterable[Row]) -> Row | None:
+    """Return the first row that fits into memory. Raise UnsupportedModel if all rows with inputs are too large."""
     has_large_row = False
     for row in rows:
         if isinstance(row[0], Unloadable) or has_no_inputs(row):
             continue
         if chooser.fits(row):
-            return
+            return row
         has_large_row = True
     if has_large_row:
         raise UnsupportedModel(NO_EXAMPLE_FITS)
+    return None

@@ -12,7 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.client.memory import memory_bytes
+from fedbucket.client.privacy.secret_slots import LANES
 from fedbucket.networks.pytorch.data.structures import list_tensors
+from fedbucket.networks.pytorch.devices import count_gpu_memory
 from fedbucket.networks.pytorch.per_example.gradients import linear_gradient
 from fedbucket.networks.pytorch.per_example.layer_hooks import Layer
 from fedbucket.networks.pytorch.per_example.slots import DEFAULT_MICRO_BATCH
@@ -30,6 +32,9 @@ _MAX_GRADIENT_ELEMENTS = 2**25  # per micro-batch, in case its gradients must be
 # Up to these sizes, a model gets twice the default micro-batch.
 _MODEST_ACTIVATIONS = 2**18  # elements per example, including attention scores
 _MODEST_WEIGHTS = 2**21  # trained weights
+_MAX_GPU_SLOTS = 8192
+_GPU_SHARE = 0.5  # of the total memory, for a micro-batch; the rest is for the weights, the sums and their chunks
+_GPU_COPIES = 2  # a pass also holds temporary tensors
 
 
 def total_memory() -> int:
@@ -76,13 +81,23 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
     return size
 
 
-def count_gradient_bytes(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[str, Layer]) -> int:
-    """Return the main memory that the gradients of `slots` examples take. The arguments are as in `guard_memory`."""
+def gpu_micro_batch(gpu: torch.device, activation_bytes: int, gradient_bytes: int) -> int:
+    """Return how many slots to compute together on a GPU: a power of two that follows from its total memory.
+
+    Args:
+        activation_bytes: what one example's forward pass keeps for the backward pass.
+        gradient_bytes: the size of one example's gradients, as in `count_gradient_bytes`.
+    """
+    fitting = int(_GPU_SHARE * count_gpu_memory(gpu)) // (_GPU_COPIES * (activation_bytes + gradient_bytes))
+    return min(_MAX_GPU_SLOTS, 1 << (max(LANES, fitting).bit_length() - 1))
+
+
+def count_gradient_bytes(parameters: Mapping[str, Tensor], layers: Mapping[str, Layer]) -> int:
+    """Return the memory that one example's gradients take. The arguments are as in `guard_memory`."""
     needed_bytes = 0
     for name, parameter in parameters.items():
-        if parameter.is_cpu:  # a GPU raises an error itself
-            shape = layers[name].shape if name in layers else parameter.shape
-            needed_bytes += slots * shape.numel() * parameter.itemsize
+        shape = layers[name].shape if name in layers else parameter.shape
+        needed_bytes += shape.numel() * parameter.itemsize
     return needed_bytes
 
 
@@ -94,8 +109,9 @@ def guard_memory(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[s
         parameters: the trained parameters, by name.
         layers: the tapped layers, by weight. They hold the gradient of their output instead of their weight's.
     """
-    needed_bytes = count_gradient_bytes(slots, parameters, layers)
-    if needed_bytes > _memory_bytes():
+    is_on_cpu = next(iter(parameters.values())).is_cpu  # a GPU raises an error itself
+    needed_bytes = slots * count_gradient_bytes(parameters, layers)
+    if is_on_cpu and needed_bytes > _memory_bytes():
         raise UnsupportedModel(
             f"micro_batch: the gradients of {slots} examples take {needed_bytes / 1e9:.1f} GB, and this machine has "
             f"{_memory_bytes() / 1e9:.1f} GB of memory: {_ADVICE}"

@@ -174,24 +174,25 @@ class _WatchedWeights:
         if load is None:
             self._originals = {name: weight.detach().clone() for name, weight in weights.items()}
         self._sampled_indices = {name: _evenly_spaced_indices(weight) for name, weight in weights.items()}
-        self._fingerprints = {name: self._read_fingerprint(name) for name in weights}
+        self._fingerprints = self._read_fingerprints()
 
     def restore(self) -> None:
-        changed = [
-            name for name, fingerprint in self._fingerprints.items() if self._read_fingerprint(name) != fingerprint
-        ]
+        changed = [name for name, current in self._read_fingerprints().items() if current != self._fingerprints[name]]
         lacks_originals = any(name not in self._originals for name in changed)
         if self._load is not None and lacks_originals:
             base = self._load()
             self._originals |= {name: base[name] for name in changed}
         for name in changed:
             self._weights[name].data.copy_(self._originals[name])
-            # The write count stays raised. Record it, so that the same write is not detected again.
-            self._fingerprints[name] = self._read_fingerprint(name)
+        if changed:  # the write counts stay raised, so record them, or the same write would be detected again
+            self._fingerprints = self._read_fingerprints()
 
-    def _read_fingerprint(self, name: str) -> object:
-        weight = self._weights[name]
-        return count_writes(weight), weight.take(self._sampled_indices[name]).tolist()
+    def _read_fingerprints(self) -> dict[str, object]:
+        """Return each weight's count of writes and its sampled values. A GPU is read only once."""
+        samples = [weight.take(self._sampled_indices[name]) for name, weight in self._weights.items()]
+        values = torch.stack(samples).tolist() if samples else []
+        counts = map(count_writes, self._weights.values())
+        return dict(zip(self._weights, zip(counts, values, strict=True), strict=True))
 
 
 def _list_objects(model: nn.Module, loss: object) -> list[Any]:

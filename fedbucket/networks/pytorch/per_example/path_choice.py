@@ -20,6 +20,7 @@ from functools import cached_property, partial
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.networks.pytorch.data.structures import (
@@ -27,6 +28,7 @@ from fedbucket.networks.pytorch.data.structures import (
     list_leaves,
     list_tensors,
     map_tensors,
+    to_device,
     ungroup_rows,
 )
 from fedbucket.networks.pytorch.generators import describe_numpy_and_python, describe_torch, keep_generators
@@ -36,7 +38,7 @@ from fedbucket.networks.pytorch.per_example.example_memory import MemoryMeter, c
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row, Unloadable, measure_norm
 from fedbucket.networks.pytorch.per_example.layer_hooks import Loss
 from fedbucket.networks.pytorch.per_example.layer_inputs import InputObserver
-from fedbucket.networks.pytorch.per_example.micro_batch import is_large_output
+from fedbucket.networks.pytorch.per_example.micro_batch import gpu_micro_batch, is_large_output, total_memory
 from fedbucket.networks.pytorch.per_example.model_state import LoadBase
 from fedbucket.networks.pytorch.per_example.obstacles import describe_error
 from fedbucket.networks.pytorch.per_example.slots import fill_slots
@@ -132,6 +134,18 @@ class PathChooser:
             return is_small or examples * self._measure_bytes(row, with_gradient) <= self._usable_bytes
         return examples * self._find_bytes(row, with_gradient) <= self._usable_bytes
 
+    def choose_gpu_batch(self, row: Row) -> int | None:
+        """Return the slots of a pass for vectorised examples with the layout of `row`; None on a CPU."""
+        if self._device.type == "cpu":
+            return None
+        key = ("slots", describe_layout(row))
+        if key not in self._own_model.verdicts:
+            with sdpa_kernel(SDPBackend.MATH):  # as under vmap, where attention keeps all its scores
+                activation_bytes = self._measure_bytes(row, with_gradient=True)
+            gradient_bytes = self._own_model.verdicts["gradient bytes", describe_layout(row)]
+            self._own_model.verdicts[key] = gpu_micro_batch(self._device, activation_bytes, gradient_bytes)
+        return self._own_model.verdicts[key]
+
     def is_faster_alone(self, row: Row) -> bool:
         """Return whether a dense example is so large that vectorising gains nothing, while padding costs much."""
         trained = [weight for weight in self._general.model.parameters() if weight.requires_grad]
@@ -184,7 +198,7 @@ class PathChooser:
         if key not in self._own_model.verdicts:
             try:
                 with self._at_initial_weights():
-                    self._own_model.verdicts[key] = trial(make_synthetic_row(like))
+                    self._own_model.verdicts[key] = trial(to_device(make_synthetic_row(like), self._device))
             except Exception, SystemExit:  # noqa: BLE001 - whatever the task, or torch under vmap, raises
                 self._own_model.verdicts[key] = False
         return bool(self._own_model.verdicts[key])
@@ -207,8 +221,12 @@ class PathChooser:
         return self._general.error  # the exception from the last failed run
 
     @cached_property
+    def _device(self) -> torch.device:
+        return next(self._general.model.parameters()).device
+
+    @cached_property
     def _usable_bytes(self) -> int:
-        return count_usable_bytes(next(self._general.model.parameters()).device)
+        return count_usable_bytes(self._device)
 
     @cached_property
     def _modes(self) -> bytes:
@@ -238,7 +256,7 @@ class PathChooser:
         needed_bytes = MemoryMeter(general.model, self._usable_bytes, row_bytes).needed_bytes
         if needed_bytes > self._usable_bytes:
             return needed_bytes
-        for row in _make_trial_rows(like):
+        for row in _make_trial_rows(like, self._device):
             with self._at_initial_weights():
                 meter = MemoryMeter(general.model, self._usable_bytes, row_bytes)
                 has_run = general.run(partial(meter.run, loss), row, _TRIAL_KEY)
@@ -335,7 +353,9 @@ class PathChooser:
             vectorised.measure_norms(*trial_batch)  # shows whether the model runs, and which generators it draws from
         if any(are_large):  # a micro-batch would need too much memory, as for a language model's logits
             return "an example's output is too large for a batch"
-        if self._block and not vectorised.has_room_for(self._block):
+        gradient_bytes = vectorised.count_gradient_bytes()
+        self._own_model.verdicts["gradient bytes", describe_layout(row)] = gradient_bytes
+        if self._block and self._device.type == "cpu" and self._block * gradient_bytes > total_memory():
             return "the gradients of a micro-batch do not fit into memory"
         if describe_numpy_and_python() != numpy_python_state:  # under vmap, all examples would share these draws
             return "the model or its loss draws random numbers from NumPy or Python: draw them from torch"
@@ -371,13 +391,13 @@ def _compute_clipped_gradient(vectorised: ClippedGradients, model: nn.Module, ro
     trained = {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
     sums = {name: weight.new_zeros(weight.shape, dtype=torch.float64) for name, weight in trained.items()}
     inputs, targets = row
-    vectorised.add_to(sums, inputs, targets, slots=np.array([0]))
+    vectorised.add_to(sums, inputs, targets, slots=np.array([0, PADDING_SLOT]))  # two slots, so kernels are probed
     return [sums.pop(name).to(torch.promote_types(weight.dtype, torch.float32)) for name, weight in trained.items()]
 
 
-def _make_trial_rows(like: Row) -> Iterator[Row]:
+def _make_trial_rows(like: Row, device: torch.device) -> Iterator[Row]:
     with suppress(Exception):  # an object may refuse to be copied, and then fails on the general path too
-        yield from vary_synthetic_rows(like)
+        yield from (to_device(row, device) for row in vary_synthetic_rows(like))
 
 
 def _measure_part(gradient: Tensor) -> float:

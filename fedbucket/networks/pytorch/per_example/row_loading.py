@@ -9,7 +9,6 @@ from typing import Any
 from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.collation import load_batches, load_row
-from fedbucket.networks.pytorch.data.structures import to_device
 from fedbucket.networks.pytorch.held_generators import list_task_functions
 from fedbucket.networks.pytorch.per_example.general_path import Unloadable
 from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
@@ -41,15 +40,15 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
         # Typical lengths are round numbers, such as 128 or 300. A collate() may also pad to any multiple of 8.
         is_common_length = is_padded_length if task.has_own_collate else is_typical_length
 
-    def load(index: int) -> Any:
+    def read(index: int) -> Any:
         try:
             row = load_row(task, dataset, index)
         except TaskError as error:  # a failed round would reveal the example
             return Unloadable(str(error)), None
-        return to_device((row.inputs, row.targets), device)
+        return row.inputs, row.targets
 
     sources = (dataset, *list_task_functions(task.module))
-    return LazyRows(size, load, block_size, shares_passes=shares_passes, is_common=is_common_length, sources=sources)
+    return LazyRows(size, read, block_size, shares_passes, is_common_length, sources, device, micro_batch is None)
 
 
 def stack_examples(task: Task, dataset: Dataset[Any]) -> tuple[Any, Any]:

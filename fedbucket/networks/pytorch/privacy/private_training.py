@@ -264,7 +264,7 @@ def _stream_tensors(inputs: Tensor | LazyRows, targets: Tensor | None) -> Iterat
         yield from list_tensors((inputs, targets))
         return
     for index in range(len(inputs)):
-        row = inputs.load(index)
+        row = inputs.read(index)
         if isinstance(row[0], Unloadable):  # its message can differ between processes, as a memory address does
             yield _bytes_to_tensor(b"unloadable,")
             continue

@@ -15,6 +15,8 @@ from fedbucket.networks.pytorch.per_example import float32_sum
 from fedbucket.networks.pytorch.per_example.gradients import linear_gradient
 from tests.support.neural.clipped import clipped_gradient_sum
 
+MANY_ROWS = 64  # per example; a wide layer with few rows is not multiplied out
+
 
 def clip_and_add(gradients: Tensor, present: Tensor, clip_norm: float = 1.0) -> tuple[Tensor, int]:
     """Return the clipped sum of gradients of shape (slots, 2, width), and the number that were not finite."""
@@ -93,7 +95,7 @@ def test_slack_applies_only_to_large_float32_models(
 ) -> None:
     """Only the first case is summed in float32. The others are summed in float64, without this slack."""
     model = nn.Linear(width, width, dtype=dtype)
-    x = torch.ones(1, 2, width, dtype=dtype)
+    x = torch.ones(1, MANY_ROWS, width, dtype=dtype)
     sums = clipped_gradient_sum(model, lambda output, _: output.sum(), x, torch.zeros(1), clip_norm).tensors
     tensor_norms = [total.norm() for total in sums.values()]
     clipped_norm = math.hypot(*tensor_norms)
@@ -103,13 +105,13 @@ def test_slack_applies_only_to_large_float32_models(
 @pytest.mark.parametrize("width", [8, 512], ids=["summed in float64", "summed in float32"])
 def test_loss_may_use_a_trainable_tensor_outside_the_model(width: int) -> None:
     model = nn.Linear(width, width)
-    x = torch.ones(1, 2, width)
+    x = torch.ones(1, MANY_ROWS, width)
     scale = torch.ones((), requires_grad=True)
 
     def scaled_loss(output, _):
         return (output * scale).sum()
 
-    sums = clipped_gradient_sum(model, scaled_loss, x, torch.zeros(1), 1e4).tensors
+    sums = clipped_gradient_sum(model, scaled_loss, x, torch.zeros(1), 1e5).tensors
     assert not sums["weight"].requires_grad
-    # The clipping norm of 1e4 is not reached, so each of the example's two rows of ones adds 1 to every gradient.
-    assert (sums["weight"] == 2).all()
+    # The clipping norm of 1e5 is not reached, so each of the example's rows of ones adds 1 to every gradient.
+    assert (sums["weight"] == MANY_ROWS).all()

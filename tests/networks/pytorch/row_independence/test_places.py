@@ -21,3 +21,5 @@ def test_no_row_affects_another_slot(tmp_path: Path, minutes: float):
     assert report["worst_count"] <= 1  # one row's largest effect on the number of correct predictions
     assert report["control_movement"] > 5  # positive control: without fixed slots, the search must find a leak
     assert report["by_layer"].keys() <= BODIES.keys()
+    assert report["cancelling_terms"]["worst_movement"] <= 1
+    assert report["cancelling_terms"]["control_movement"] > 1.001  # without the allowance for them
