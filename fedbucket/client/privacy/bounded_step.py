@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fedbucket.client.privacy.disposable import take_tensors
 from fedbucket.client.privacy.secret_slots import rounding_margin
+from fedbucket.client.threads import scale_in_place
 from fedbucket.protocol.clipping import (
     BIN_EXPONENTS,
     CENTRED_GRADIENT_WEIGHT,
@@ -57,8 +58,7 @@ def build_step(sums: Mapping[str, Values], clipping: Clipping, rate: float, slot
     """
     step = dict(take_tensors(sums))
     if clipping.phase is None:
-        for total in step.values():
-            total *= -rate
+        scale_in_place(step.values(), -rate)
         return step
 
     input_statistics = step.pop(INPUTS) if clipping.query else np.zeros(0)
@@ -74,7 +74,7 @@ def build_step(sums: Mapping[str, Values], clipping: Clipping, rate: float, slot
     statistics[:_STEP_STATISTICS] = rate * STATISTICS_WEIGHT * step_statistics
     statistics = np.concatenate([statistics, rate * CENTRES_WEIGHT * input_statistics])
     gradient_weight = CENTRED_GRADIENT_WEIGHT if clipping.query else GRADIENT_WEIGHT
-    for total in step.values():
-        total /= clipping.norm  # divide first: the quotient of a tiny rate and a huge clip norm could underflow
-        total *= -rate * gradient_weight
+    # Divide first: the quotient of a tiny rate and a huge clip norm could underflow.
+    scale_in_place(step.values(), clipping.norm, np.divide)
+    scale_in_place(step.values(), -rate * gradient_weight)
     return step | {STATISTICS: statistics}

@@ -18,14 +18,14 @@ post-processing.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.privacy.disposable import take_tensors
 from fedbucket.client.privacy.noise import NoiseSource, system_normals
-from fedbucket.client.threads import for_each_span
+from fedbucket.client.threads import for_each, list_spans
 from fedbucket.protocol.privacy.checks import require_positive, require_positive_integer
 
 # The step g is about 2⁻³⁰ of the noise's sd. The rounding error g√d then stays far below that sd up to d = 10⁹
@@ -56,7 +56,7 @@ def release(difference: NDArray[np.float64], noise_sd: float, normals: NoiseSour
     if difference.ndim != 1 or difference.dtype != np.float64:
         raise ValueError(f"difference: expected shape (d,) in float64, got {difference.shape} in {difference.dtype}")
     released = difference.copy()
-    _add_noise(released, noise_sd, normals)
+    _add_noise([released], noise_sd, normals)
     return released
 
 
@@ -64,20 +64,17 @@ def release_tensors(
     difference: Mapping[str, NDArray[np.float64]], noise_sd: float, normals: NoiseSource
 ) -> dict[str, NDArray[np.float64]]:
     """Return `release` of every tensor, keeping names and shapes. A `Disposable` is used up instead of copied."""
-    noised_tensors = {}
-    for name, tensor in take_tensors(difference).items():
-        values = tensor.reshape(-1)  # a view or a copy, so only `values` is sure to get the noise
-        _add_noise(values, noise_sd, normals)
-        noised_tensors[name] = values.reshape(tensor.shape)
-    return noised_tensors
+    tensors = take_tensors(difference)
+    flat = {name: tensor.reshape(-1) for name, tensor in tensors.items()}  # views or copies: only these get the noise
+    _add_noise(flat.values(), noise_sd, normals)
+    return {name: flat[name].reshape(tensor.shape) for name, tensor in tensors.items()}
 
 
-def _add_noise(values: NDArray[np.float64], noise_sd: float, normals: NoiseSource) -> None:
-    """Replace u, shape (d,), by g·(q + n) in place."""
+def _add_noise(vectors: Collection[NDArray[np.float64]], noise_sd: float, normals: NoiseSource) -> None:
+    """Replace each u, shape (d,), by g·(q + n) in place."""
     step = lattice_step(noise_sd)
 
-    def add_to_span(span: slice) -> None:
-        part = values[span]
+    def add_to_part(part: NDArray[np.float64]) -> None:
         for start in range(0, part.size, _BLOCK_ELEMENTS):
             block = part[start : start + _BLOCK_ELEMENTS]
             steps = _truncate_to_steps(block, step)  # q
@@ -86,9 +83,11 @@ def _add_noise(values: NDArray[np.float64], noise_sd: float, normals: NoiseSourc
             np.multiply(steps, step, out=block)
 
     if normals is system_normals:
-        for_each_span(add_to_span, values.size)
+        parts = [values[span] for values in vectors for span in list_spans(values.size)]
+        for_each(add_to_part, parts, sum(values.size for values in vectors))
     else:  # another source may have a state, from which two threads could draw the same numbers
-        add_to_span(slice(None))
+        for values in vectors:
+            add_to_part(values)
 
 
 def lattice_step(noise_sd: float) -> float:

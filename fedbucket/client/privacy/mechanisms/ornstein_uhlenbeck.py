@@ -22,6 +22,7 @@ from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitiv
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
 from fedbucket.client.privacy.noise import LARGEST_NORMAL, NoiseSource
 from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate, release_scale
+from fedbucket.client.threads import scale_in_place
 from fedbucket.protocol.masking.numbers import count_honest_clients, fixed_point_of, weight_of
 from fedbucket.protocol.privacy.guarantee import gaussian_mu, release_multiplier
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
@@ -95,9 +96,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         dimension = sum(tensor.size for tensor in difference.values())
         process = self._calibrate_process(dimension)
         noised = release_tensors(difference, process.debiased_sd, normals)
-        scale = self._debias_factor(process, dimension)
-        for tensor in noised.values():
-            tensor *= scale
+        scale_in_place(noised.values(), self._debias_factor(process, dimension))
         statement = self.statement | {
             "sensitivity": padded_sensitivity(self.sensitivity, self.event.noise_multiplier, dimension),
             "theta": process.theta,
@@ -112,8 +111,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         weight = weight_of(self.settings, self.entry.examples)
         multiplier = self.event.own_multiplier  # for this client's share of the noise
         scaled = self._enforce_sensitivity(difference)
-        for tensor in scaled.values():
-            tensor *= weight
+        scale_in_place(scaled.values(), weight)
         dimension = sum(tensor.size for tensor in scaled.values())
         sensitivity = padded_sensitivity(weight * self.sensitivity, multiplier, dimension)
         noised = release_tensors(scaled, multiplier * sensitivity, normals)
