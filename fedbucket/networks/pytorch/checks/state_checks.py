@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.networks.pytorch.checks.library_code import is_library_code
-from fedbucket.networks.pytorch.data.structures import call_model
+from fedbucket.networks.pytorch.data.structures import call_model, to_device
 from fedbucket.networks.pytorch.devices import disable_tf32
 from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row
@@ -50,14 +50,17 @@ def sketch_gradients(general: GeneralPath, rows: Sequence[Row], weights: Mapping
     Args:
         weights: tensors by name, which replace the model's own during the computation.
     """
-    frees_early = is_library_code(general.model)  # a user's code may change a gradient later in the backward pass
+    device = next(general.model.parameters()).device
+    is_on_gpu = device.type != "cpu"
+    # A user's code may change a gradient later in the backward pass.
+    frees_early = not is_on_gpu and is_library_code(general.model)
+    weights = to_device(weights, device)  # once for all rows
 
     def sketch(inputs: Any, targets: Any) -> Tensor:
         general.replace_weights(weights)
         return _sketch(general, inputs, targets, frees_early)
 
     # A GPU adds in a varying order. TF32 rounds to 10 bits, which would amplify that beyond the tolerance.
-    is_on_gpu = not all(weight.is_cpu for weight in general.model.parameters())
     with keep_generators(), warnings.catch_warnings(action="ignore"), disable_tf32() if is_on_gpu else nullcontext():
         return [general.run(sketch, row, _SEED_KEY) for row in rows]
 
@@ -77,22 +80,30 @@ def _sketch(general: GeneralPath, inputs: Any, targets: Any, frees_early: bool) 
                 move_gradient = partial(_move_into_sketch, sketch, offset)
                 hook = weight.register_post_accumulate_grad_hook(move_gradient)  # type: ignore[no-untyped-call]
                 hooks.enter_context(hook)
-        general.list_gradients(inputs, targets)
+        gradients = general.list_gradients(inputs, targets)
+    if not sketch.is_cpu:  # a GPU would wait for each weight's many small kernels
+        return _sum_finite_chunks(torch.cat([gradient.reshape(-1) for gradient in gradients])).double()
+    del gradients
     for weight, offset in zip(trained, offsets, strict=True):
         _move_into_sketch(sketch, offset, weight)
     return sketch
 
 
 def _move_into_sketch(sketch: Tensor, offset: int, weight: Tensor) -> None:
-    """Add the chunks of a weight's gradient to `sketch`, and free the gradient. NaN and infinity add 0."""
+    """Add the chunks of a weight's gradient to `sketch`, and free the gradient."""
     if weight.grad is None:
         return
     values = weight.grad.detach().to_dense().reshape(-1)
     weight.grad = None
+    sketch += _sum_finite_chunks(values).roll(offset)
+
+
+def _sum_finite_chunks(values: Tensor) -> Tensor:
+    """Return `_sum_chunks`, to which NaN and infinity add 0."""
     chunk_sum = _sum_chunks(values)
-    if not chunk_sum.isfinite().all():
-        chunk_sum = _sum_chunks(values.double().nan_to_num(nan=0, posinf=0, neginf=0))
-    sketch += chunk_sum.roll(offset)
+    if chunk_sum.isfinite().all():
+        return chunk_sum
+    return _sum_chunks(values.double().nan_to_num(nan=0, posinf=0, neginf=0))
 
 
 def _sum_chunks(values: Tensor) -> Tensor:
