@@ -3,7 +3,7 @@
 # of its client.toml.
 FROM python:3.14-slim
 
-# PyTorch's builds for CPUs; for a GPU an index such as https://download.pytorch.org/whl/cu126
+# PyTorch's builds for CPUs; for a GPU an index such as https://download.pytorch.org/whl/cu132
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 
 # A requirements.txt lists what the tasks import besides PyTorch, NumPy and SciPy. Without a task, PyTorch is left out.

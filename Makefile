@@ -1,5 +1,5 @@
 # Start with `make demo` or `make test`. Each target installs what it needs into .venv.
-# PYTHON is Python 3.14, because the pinned PyTorch, dm-tree, h5py and onnxruntime have no builds for 3.15.
+# PYTHON is Python 3.14, because dp-accounting needs dm-tree, which has no build for 3.15.
 
 PYTHON_VERSION := 3.14
 PYTHON ?= python$(PYTHON_VERSION)
@@ -17,14 +17,16 @@ LOWEST := .cache/lowest
 NEWEST := .cache/newest
 UNPINNED := .cache/unpinned
 WINDOWS := .cache/windows
+# The tests that depend most on PyTorch's release.
+TORCH_TESTS := tests/networks/pytorch/per_example tests/networks/pytorch/test_torch_internals.py
 # The tests that use the libraries most directly.
 LOWEST_TESTS := tests/tables/sql/test_command.py tests/api/test_new.py tests/tables/detect/test_dialects.py \
 	tests/tables/schema/test_meanings.py tests/reports/runs/test_export.py tests/table_models/use/test_onnx_declared.py \
 	tests/protocol/stores/test_credentials.py tests/protocol/stores/test_s3.py tests/ui/console/test_guards.py \
 	tests/table_models/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py \
-	tests/tables/formats/test_empty_lines.py
+	tests/tables/formats/test_empty_lines.py $(TORCH_TESTS)
 # Not the extra `dev`, whose many tools would hold some libraries back.
-UNPINNED_PACKAGES := --editable '.[dask,emulators,local,pandas,sql,stats-files]' \
+UNPINNED_PACKAGES := --editable '.[dask,emulators,lora,pandas,sql,stats-files]' \
 	pytest pytest-xdist hypothesis psutil lxml openpyxl polars scikit-learn duckdb-engine 'psycopg[binary]' psycopg2-binary pymysql
 LOGIN_TESTS := $(addprefix tests/protocol/stores/,test_credentials.py test_logins.py test_s3_renewal.py)
 TOOLS := .cache/tools
@@ -36,11 +38,14 @@ WITH_TOOLS = PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH"
 PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(BIN)/python -m pytest --dist worksteal
 UNPINNED_PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(UNPINNED)/bin/python -m pytest -q
 # Excluded from the functions' requirements: functions train on CPUs, and only PyPI's Linux builds of PyTorch need these.
-CUDA := cuda-bindings cuda-toolkit nvidia-cudnn-cu13 nvidia-cusparselt-cu13 nvidia-nccl-cu13 nvidia-nvshmem-cu13 triton
+CUDA := cuda-bindings cuda-toolkit nvidia-cublas nvidia-cudnn-cu13 nvidia-cusolver nvidia-cusparselt-cu13 nvidia-nccl-cu13 nvidia-nvshmem-cu13 triton
 # Also excluded: only commands use these.
 COMMAND_LIBRARIES := jsonschema-rs wcwidth webencodings
 RESOLVE = printf '%s\n' $(CUDA) $(COMMAND_LIBRARIES) | $(BIN)/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) --excludes - \
 	--constraint constraints.txt --no-emit-index-url --no-header --no-annotate pyproject.toml
+# Azure gives a function 800 MB for its libraries and a site's data. The libraries would fill that with PyTorch 2.16.
+AZURE_TORCH := 2.15.0
+AZURE_CONSTRAINTS := .cache/azure-constraints.txt
 # The ignored warning says that a requirements file has no dependency graph.
 SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --output-reproducible --pyproject pyproject.toml
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
@@ -117,13 +122,12 @@ newest:  ## the quick tests on the newest patch release of the supported Python;
 		micromamba create --quiet --yes --prefix "$(CURDIR)/$(NEWEST)/python" --channel conda-forge python=$(PYTHON_VERSION)
 	$(MAKE) PYTHON=$(NEWEST)/python/bin/python VENV=$(NEWEST)/venv test
 
-# Only PyTorch stays pinned: it is incidental to these tests, and each new build is gigabytes of CUDA.
-unpinned: $(VENV)/dev azurite  ## test stores, logins, tables and functions with the newest libraries, as users get them
+unpinned: $(VENV)/dev azurite  ## test stores, logins, tables, functions and per-example gradients with the newest libraries, as users get them
 	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(UNPINNED)
-	grep '^torch==' constraints.txt | $(BIN)/uv pip install --quiet --python $(UNPINNED) --refresh --constraint - \
-		$(PIP_FIND_LINKS:%=--find-links %) $(UNPINNED_PACKAGES)
+	$(BIN)/uv pip install --quiet --python $(UNPINNED) --refresh $(PIP_FIND_LINKS:%=--find-links %) $(UNPINNED_PACKAGES)
 	$(UNPINNED_PYTEST) -m "not slow and not lengthy" tests/protocol/stores tests/tables tests/deployment/runtime
 	$(UNPINNED_PYTEST) -m "lengthy and not slow" $(LOGIN_TESTS)
+	$(UNPINNED_PYTEST) -m "not slow" $(TORCH_TESTS)
 
 # Python under Wine needs pipes for its input and output.
 windows: $(WINDOWS)/ready  ## tests/platforms on Windows Python under Wine; needs micromamba, wine and binutils
@@ -162,7 +166,8 @@ requirements: $(VENV)/dev  ## resolve the functions' requirements.txt again, fro
 	$(RESOLVE) --extra gcp-function --output-file gcp_function/parent/requirements.txt
 	$(RESOLVE) --extra gcp-function --extra client --output-file gcp_function/client/requirements.txt
 	$(RESOLVE) --extra azure-function --output-file azure_function/parent/requirements.txt
-	$(RESOLVE) --extra azure-function --extra client --output-file azure_function/client/requirements.txt
+	mkdir -p .cache && sed 's/^torch==.*/torch==$(AZURE_TORCH)/' constraints.txt > $(AZURE_CONSTRAINTS)
+	$(subst constraints.txt,$(AZURE_CONSTRAINTS),$(RESOLVE)) --extra azure-function --extra client --output-file azure_function/client/requirements.txt
 	$(RESOLVE) --extra gcp-function --extra tables --output-file gcp_function/client/requirements-tables.txt
 	$(RESOLVE) --extra azure-function --extra tables --output-file azure_function/client/requirements-tables.txt
 	$(RESOLVE) --extra gcp-function --extra encoders --output-file gcp_function/client/requirements-encoders.txt

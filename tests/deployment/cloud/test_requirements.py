@@ -37,6 +37,7 @@ PYTHONS = ("3.14",)  # the versions that the cloud functions run
 (CUDA_LINE,) = re.findall(r"^CUDA := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
 CUDA = set(CUDA_LINE.split())
 (COMMAND_LINE,) = re.findall(r"^COMMAND_LIBRARIES := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
+(AZURE_TORCH,) = re.findall(r"^AZURE_TORCH := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
 # Throughout this file, `function` is the path of a function's requirements file.
 for_each_function = pytest.mark.parametrize("function", EXTRAS)
 
@@ -45,6 +46,8 @@ for_each_function = pytest.mark.parametrize("function", EXTRAS)
 def test_function_pins_match_the_constraints(function: str) -> None:
     constraints = read_requirements(ROOT / "constraints.txt")
     pins = {name: str(pin.specifier) for name, pin in constraints.items()}
+    if function == "azure_function/client/requirements.txt":  # the latest PyTorch leaves it no room for data
+        pins["torch"] = f"=={AZURE_TORCH}"
     used = [
         pin for pin in read_requirements(ROOT / function).values() if any(applies(pin, version) for version in PYTHONS)
     ]
