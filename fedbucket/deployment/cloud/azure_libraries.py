@@ -19,13 +19,13 @@ _TRAINING_LIBRARIES = {"torch", "transformers"}
 _UNUSED_FOLDERS = {"include", "test", "tests"}
 _UNUSED_SUFFIXES = {".a", ".cmake", ".cuh", ".h", ".hpp", ".pyc"}  # not .pyi: lazy_loader reads stubs at import
 _NEEDED_PROGRAM = "torch_shm_manager"  # importing torch needs this program; the others in torch/bin are tests
-# Arrow's RPC and S3 clients, and copies of a library under names that only a linker uses.
+# Arrow's RPC and cloud clients, and copies of a library under names that only a linker uses.
 _UNUSED_ARROW = re.compile(
     r"""
     pyarrow/(
         .*flight.*                                  # libarrow_flight.so.2100
-        | libarrow_s3\..*                           # libarrow_s3.so.2100
-        | _s3fs\..*                                 # _s3fs.pyx
+        | libarrow_(s3|gcs|azure)\..*               # libarrow_s3.so.2100
+        | _(s3|gcs|azure)fs\..*                     # _s3fs.pyx
         | libarrow_python\w*\.so(\.\d+\.\d+\.\d+)?  # libarrow_python.so and .so.2100.0.0, but not .so.2100
     )
     """,

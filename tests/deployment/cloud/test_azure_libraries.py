@@ -43,6 +43,8 @@ def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
     full = count_shared_library_bytes(tmp_path / "full")
     trimmed = count_shared_library_bytes(tmp_path / LIBRARY_FOLDER)
     assert trimmed < 0.65 * full
+    packed = [path.name for path in (tmp_path / LIBRARY_FOLDER).glob("pyarrow/*.so*")]
+    assert [name for name in packed if any(cloud in name for cloud in ("s3", "gcs", "azure"))] == []
 
 
 @pytest.mark.lengthy
