@@ -26,14 +26,15 @@ from fedbucket.protocol.errors import (
 )
 from fedbucket.protocol.settings.fields import absent_unless_used
 from fedbucket.protocol.stores import ObjectInfo, Store
-from fedbucket.protocol.versions import Extensible, Version
+from fedbucket.protocol.versions import Extensible, Version, is_older
 
 log = logging.getLogger(__name__)
 
-INTERVAL = 3600  # the minimum time between two heartbeats of a party, in seconds
+INTERVAL = 3600  # the time between two heartbeats of a party whose version stays the same, in seconds
 DAY = 86400  # seconds
 _PAUSE_AFTER_OUTAGE = 300  # seconds
 _MAX_HEARTBEAT_SIZE = 4096  # bytes
+_MAX_PER_INTERVAL = 3  # enough for the usual heartbeat, an upgrade and its rollback
 
 Trigger = Literal["event", "timer", "job", "process", "cron"]
 """What makes a member answer a step: a ticket's event, the polls of a function's timer call, of a scheduled job or of a
@@ -85,7 +86,7 @@ class HeartbeatSender:
         self._last_sent: dict[str, float] = {}
 
     def send(self, store: Store, consortium: str, client: str | None, now: float) -> None:
-        """Write a heartbeat, unless one was written within the last hour. A failure of the store is only logged.
+        """Write a heartbeat every hour, and at once if the version has changed. A failure of the store is only logged.
 
         Args:
             client: the member's id; None for the parent.
@@ -116,6 +117,10 @@ def read_presence(store: Store, consortium: str, client: str | None, now: float)
     newest = _find_newest(heartbeats)
     if newest is None:
         return Presence()
+    return _read_heartbeat(store, newest)
+
+
+def _read_heartbeat(store: Store, newest: ObjectInfo) -> Presence:
     try:
         heartbeat = Heartbeat.from_bytes(store.read(newest.key, limit=_MAX_HEARTBEAT_SIZE), newest.key)
     except InvalidDocument, NotFound, ObjectTooLarge, Refused:
@@ -148,7 +153,9 @@ def _send_if_due(store: Store, prefix: str, now: float, heartbeat: Heartbeat) ->
     recent = _list_recent(store, prefix, now)
     newest = _find_newest(recent)
     if newest is not None and newest.is_younger_than(INTERVAL):
-        return newest.age
+        reported = _read_heartbeat(store, newest).version
+        if not _must_report_change(reported, heartbeat.version, recent):
+            return newest.age
     # Keys sort by day and then by number. Take today's first key that sorts after all recent keys: that is number 0 if
     # there is no heartbeat today yet.
     day = int(now // DAY)
@@ -160,6 +167,16 @@ def _send_if_due(store: Store, prefix: str, now: float, heartbeat: Heartbeat) ->
                 store.create(key, heartbeat.to_bytes())
             break
     return 0.0
+
+
+def _must_report_change(reported: str | None, version: str, recent: list[ObjectInfo]) -> bool:
+    """Return whether to report `version` before the next heartbeat is due."""
+    if reported in (None, version):
+        return False
+    if is_older(reported, version):
+        return True
+    # This is a rollback, or the party runs two versions side by side, which must not write in turn at every poll.
+    return sum(info.is_younger_than(INTERVAL) for info in recent) < _MAX_PER_INTERVAL
 
 
 def _list_recent(store: Store, prefix: str, now: float) -> list[ObjectInfo]:

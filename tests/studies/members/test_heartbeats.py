@@ -60,6 +60,30 @@ def test_cold_instances_send_one_heartbeat_per_hour(party):
     assert created == hourly_times
 
 
+def poll_as(version, consortium, monkeypatch):
+    """Let all parties poll in new processes of `version`, a minute after their last poll."""
+    monkeypatch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", version)
+    consortium.clock.advance(60)
+    consortium.sweep_clients()
+    consortium.sweep_parent()
+
+
+@pytest.mark.parametrize("party", [FIRST, PARENT])
+def test_first_poll_reports_an_upgrade_and_its_rollback(party, monkeypatch):
+    consortium = Consortium([FIRST])
+    for version in ("0.9.0", "0.9.0", "0.10.0", "0.10.0", "0.9.0", "0.10.1"):
+        poll_as(version, consortium, monkeypatch)
+        assert read_presence(consortium.bucket, NAME, party, consortium.clock()).version == version
+    assert len(heartbeats(consortium.bucket, party)) == 4
+
+
+def test_two_versions_side_by_side_do_not_write_at_every_poll(monkeypatch):
+    consortium = Consortium([FIRST])
+    for version in ("0.10.0", "0.9.0") * 10:
+        poll_as(version, consortium, monkeypatch)
+    assert len(heartbeats(consortium.bucket, FIRST)) == 3
+
+
 def test_running_client_waits_until_a_heartbeat_is_due():
     consortium = Consortium([FIRST])
     member = consortium.member(FIRST)
