@@ -30,7 +30,7 @@ from fedbucket.local.doubtful_columns import record_doubtful_columns, require_sa
 from fedbucket.local.emulators.run_folder import EmulatedRun
 from fedbucket.local.executor import Executor, JobResult, cores, wait_for_any
 from fedbucket.local.notifying_store import NotifyingStore
-from fedbucket.local.preflight import check_clients, check_units
+from fedbucket.local.preflight import check_clients, check_rows_of_resumed_run, check_units
 from fedbucket.local.progress import Progress
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import record_file_origin
@@ -166,6 +166,8 @@ class LocalFederation:
             parent_rounds.start(self._store, settings, init)
         if self._has_test and settings.table is not None:  # the test set may have been added or replaced since
             self._pool.call("check_test_set")
+        if not exists(self._store, str(keys.Finished(settings.name))):
+            check_rows_of_resumed_run(self._pool, settings)
         self._report_existing_run(newest)
         model_bytes = self._store.stat(str(keys.Model(settings.name, newest))).size
         self._pool.fit(model_bytes)

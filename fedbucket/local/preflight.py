@@ -47,6 +47,18 @@ def check_units(pool: Executor, settings: FederationSettings, initial: bytes) ->
         _stop_for(problems)
 
 
+def check_rows_of_resumed_run(pool: Executor, settings: FederationSettings) -> None:
+    """Raise RunStopped if a task's rows depend on each other. Its code may have changed since the run started."""
+    if settings.uses_sums or not settings.protects_examples:
+        return
+    notices, problems = _ask_clients(pool, settings.roster, "row_dependence")
+    for client, notice in notices.items():
+        if notice is not None:
+            problems += [f"{client}: {notice}", *notice.snippet_lines]
+            break
+    _stop_for(problems)
+
+
 def _ask_clients(
     pool: Executor, roster: Sequence[str], method: str, *arguments: Any
 ) -> tuple[dict[str, Any], list[str]]:

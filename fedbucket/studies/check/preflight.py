@@ -107,14 +107,14 @@ def _check_and_time(site: Site) -> Preflight:
 
     If ε protects an example, refuse a task whose preprocessing lets one row affect others.
     """
-    notes = [*site.check().notes, *site.check_units()]
     guarantee = site.settings.guarantee
     dependence = None
     if guarantee is not None and guarantee.unit == "example":
         dependence = site.find_row_dependence()
-    if dependence is not None:
+    if dependence is not None:  # `site.check` would refuse too, but its error has no notice for the review
         return Preflight("refused", [str(dependence)], notices=(dependence,))
 
+    notes = [*site.check().notes, *site.check_units()]
     estimate = site.estimate_round()
     deadline = site.settings.round.deadline
     round_seconds = None

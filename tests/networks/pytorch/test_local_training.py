@@ -256,16 +256,27 @@ def data(source, split):
 """
 
 
-def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path):
+SPLIT_BY_POSITION = """
+def data(source, split):
+    with np.load(source) as arrays:
+        inputs, targets = arrays["train_inputs"], arrays["train_targets"]
+    rows = (np.arange(len(inputs)) % 5 == 0) != (split == "train")
+    return TensorDataset(torch.from_numpy(inputs[rows]), torch.from_numpy(targets[rows]))
+"""
+
+
+@pytest.mark.parametrize("round_", [0, 1], ids=["new study", "running study"])
+@pytest.mark.parametrize("code", [SCALED_BY_MAXIMUM, SPLIT_BY_POSITION], ids=["scaled", "split"])
+def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path, code: str, round_: int):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=PRIVATE | {"unit": "example"})
-    first = initial_model(task(tmp_path, SCALED_BY_MAXIMUM), settings)
+    first = initial_model(task(tmp_path, code), settings)
     mechanism = mechanism_of(settings, "birch")
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
     training = LocalTraining(client, tmp_path, forbid_noise, np.random.default_rng(0).random, logs_data_warnings=True)
     for _ in range(2):
-        with pytest.raises(UnsupportedModel, match="removing one row"):
-            training(Assignment(client.agreement[0], settings, 0, first, mechanism, NO_CHECKPOINTS))
+        with pytest.raises(UnsupportedModel, match=r"(?i)removing one row"):
+            training(Assignment(client.agreement[0], settings, round_, first, mechanism, NO_CHECKPOINTS))
 
 
 @pytest.mark.parametrize(("cache_bytes", "rows"), [(1000, 12), (100, 7)], ids=["small enough", "too large"])

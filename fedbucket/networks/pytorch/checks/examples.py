@@ -77,7 +77,7 @@ def list_data_warnings(
         entry: the client's declaration in the federation's settings.
 
     Raises:
-        UnsupportedModel: under example-level privacy, the task's preprocessing makes rows depend on each other.
+        UnsupportedModel: under example-level privacy, the task's scaling or split makes rows depend on each other.
     """
     if isinstance(dataset, NoExamples):
         return ["no row has a target that the study accepts. This site still answers every round, and adds only noise"]

@@ -28,11 +28,12 @@ log = logging.getLogger(__name__)
 
 _TRIES = 5  # this many rows are removed in turn, so that at least one is likely to be a training row
 _SAMPLE_STRIDE = 7  # shares no factor with the usual rules, which hold out one id in 2, 3, 4, 5 or 10
+_SHUFFLED_SHARE = 0.1  # of the held-out rows; a random split of 80 to 20 moves 0.64 of them
 _LARGE_EXTRACT_ROWS = 20_000  # for a task that holds out the rows beyond a fixed position
 
 POSITIONAL_SPLIT = Notice(
     "positional-split",
-    "The task splits rows by position or by a seeded shuffle, so ε does not hold for one example.",
+    "The task splits rows by position or by a shuffle, so ε does not hold for one example.",
     "Removing one row moves others into or out of training.",
     "In data(), hold rows out by their content, as these lines do for a list of rows. If persons have several rows, "
     "hash the person's identifier instead.",
@@ -68,22 +69,20 @@ def find_dependence(task: Task, source: str) -> Notice | None:
 def check_row_independence(task: Task, source: str) -> str | None:
     """Refuse dependent rows before a round, or return a warning about them. None means that nothing was found.
 
-    A split by position only warns, because a refusal would stop a study that has already started.
+    A row that gives several examples only warns: ε is stated per example, and one long row could decide a refusal.
 
     Raises:
-        UnsupportedModel: one row changes the values of others.
+        UnsupportedModel: one row changes the values or the split of others.
     """
     effect = _find_removal_effect(task, source)
     notice = _describe(task, source, effect)
-    if effect == "values":
-        raise UnsupportedModel(f"{str(notice).removesuffix('.')}; nothing was charged")
+    if notice is not None:
+        where = f"{task.path}: " if effect == "split" else ""
+        refusal = f"{where}{notice} The site stops, and nothing was charged for this round"
+        raise UnsupportedModel("\n".join([refusal, *notice.snippet_lines]))
     if effect == "several":
         return f"one row of {source} gives several training examples, so ε holds per example, and not for the row"
-    if notice is None:
-        return None
-    # The only remaining effect is a split by position.
-    remedy = "Hold rows out by their content: `fedbucket check` shows how"
-    return f"{task.path}: {notice.sentence} {notice.detail} {remedy}"
+    return None
 
 
 def has_dependent_held_out_rows(task: Task, source: str) -> bool:
@@ -183,13 +182,13 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
 
     Returns:
         None if the task holds out no rows of this extract, so that the check is inconclusive. If two loads of the same
-        extract differ, no comparison is possible, and the result is False.
+        extract differ, the result is whether they split its rows at random.
     """
     write_extract, row_count = open_extract(source, size)
-    splits = _load_if_repeatable(task, write_extract, folder, source.name)
-    if splits is None:
-        return False
-    train, held_out = splits
+    train, held_out = _load(task, write_extract, folder / "whole" / source.name, without=())
+    train_again, held_out_again = _load(task, write_extract, folder / "again" / source.name, without=())
+    if (train, held_out) != (train_again, held_out_again):
+        return _is_shuffled(train, held_out, held_out_again)
 
     first_half = range(row_count // 2)
     every_third = first_half[::3]
@@ -212,6 +211,12 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
         are_most_new = new_train.total() > reduced_train.total() / 2
         return bool(new_train) and not are_most_new
     return None
+
+
+def _is_shuffled(train: Rows, held_out: Rows, held_out_again: Rows) -> bool:
+    """Return whether a second load holds out many training rows. Random augmentation gives new rows instead."""
+    newly_held_out = held_out_again.keys() - held_out.keys()
+    return len(newly_held_out & train.keys()) > _SHUFFLED_SHARE * held_out_again.total()
 
 
 def _remove_single_rows(task: Task, source: Path, folder: Path) -> Moved:

@@ -2,8 +2,8 @@
 
 Examples are a training/validation split by row position, and scaling by a column's maximum.
 
-`find_dependence` returns the notice for `fedbucket check`. `check_row_independence` runs before a round. In the cases
-here, it returns a warning instead of raising an error, which would stop a running study.
+`find_dependence` returns the notice for `fedbucket check`. `check_row_independence` runs before a round, and
+refuses the task.
 """
 
 import json
@@ -36,6 +36,7 @@ def data(source, split):
 CSV_READER = "path.read_text().split()[1:]"  # the part of TASK that tests replace to read other formats
 CUT = "rows = rows[:cut] if is_train else rows[cut:]"
 SHUFFLED = f"random.Random(0).shuffle(rows)\n{CUT}"
+RUN = ("run", "trial/federation.toml", "--no-baselines", "--set", "rounds=2")
 BY_CONTENT = "\n".join(POSITIONAL_SPLIT.snippet)  # the split that the notice recommends
 
 
@@ -57,11 +58,23 @@ def prepare(folder, rule):
         "rows = rows[:-300] if is_train else rows[-300:]",
         "rows = rows[:cut]",
         "if not is_train: return None\nrows = rows[:cut]",
+        f"random.shuffle(rows)\n{CUT}",
     ],
 )
-def test_a_split_by_position_is_found_and_a_round_only_warns(tmp_path, rule):
+def test_a_split_by_position_is_found_and_a_round_refuses_it(tmp_path, rule):
     assert find_dependence(*prepare(tmp_path, rule)) == POSITIONAL_SPLIT
-    assert POSITIONAL_SPLIT.sentence in check_row_independence(*prepare(tmp_path, rule))
+    with pytest.raises(UnsupportedModel, match=r"task\.py: .*by position") as refusal:
+        check_row_independence(*prepare(tmp_path, rule))
+    assert all(line in str(refusal.value) for line in POSITIONAL_SPLIT.snippet)
+
+
+def test_random_augmentation_is_no_random_split(tmp_path):
+    rule = f"{BY_CONTENT}\nrows = [float(row) + random.random() for row in rows]"
+    assert check_row_independence(*prepare(tmp_path, rule)) is None
+
+
+def test_a_row_with_several_examples_only_warns(tmp_path):
+    assert "per example" in check_row_independence(*prepare(tmp_path, f"{BY_CONTENT}\nrows *= 2"))
 
 
 @pytest.mark.parametrize(
@@ -104,33 +117,49 @@ def test_checks_and_rounds_cover_arrays_and_parquet(tmp_path, name, reader, rule
     data = str(tmp_path / name)
     notice = find_dependence(task, data)
     assert (notice and notice.code) == code
-    if code == "dependent-rows":
+    if code:
         with pytest.raises(UnsupportedModel, match="nothing was charged"):
             check_row_independence(task, data)
-    elif code:
-        assert notice.sentence in check_row_independence(task, data)
     else:
         assert check_row_independence(task, data) is None
 
 
+def split_by_position(task):
+    """Turn the template's split by the row's content into a split by the row's index."""
+    by_content = "crc32(row.tobytes()) % VALIDATION == 0 for row in rows"
+    assert by_content in task.read_text()
+    task.write_text(task.read_text().replace(by_content, "n % 3 == 0 for n in range(len(rows))"))
+
+
 @pytest.mark.lengthy
-def test_positional_split_fails_check_and_voids_the_epsilon(tmp_path, monkeypatch):
+def test_positional_split_stops_check_and_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run("new", "trial", "--epsilon", 4, "--sites", 2)
-    task = tmp_path / "trial/task.py"
-    # Turn the template's split by the row's content into a split by the row's index.
-    task.write_text(
-        task.read_text().replace(
-            "crc32(row.tobytes()) % VALIDATION == 0 for row in rows", "n % 3 == 0 for n in range(len(rows))"
-        )
-    )
-    checked = run("check", "trial/federation.toml")
-    assert checked.exit_code == 1
-    assert all(f"{line}\n" in checked.stdout for line in POSITIONAL_SPLIT.snippet)
-    finished = run("run", "trial/federation.toml", "--simulate", "--no-baselines", "--set", "rounds=2")
-    assert "δ = 1e-5, which does not hold" in text(finished)
-    summary = json.loads((tmp_path / "runs/trial-rounds=2/summary.json").read_text())
+    split_by_position(tmp_path / "trial/task.py")
+    for result in (run("check", "trial/federation.toml"), run(*RUN, "--simulate")):
+        assert result.exit_code == 1
+        assert all(line in result.output for line in POSITIONAL_SPLIT.snippet)
+    assert not list(tmp_path.rglob("releases"))
+
+
+@pytest.mark.lengthy
+def test_a_finished_run_reports_its_positional_split_and_an_unfinished_one_stops(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run("new", "trial", "--epsilon", 4, "--sites", 2)
+    assert run(*RUN).exit_code == 0
+    split_by_position(tmp_path / "trial/task.py")
+    assert "δ = 1e-5, which does not hold" in text(run(*RUN))
+    folder = tmp_path / "runs/trial-rounds=2"
+    summary = json.loads((folder / "summary.json").read_text())
     assert [notice["code"] for notice in summary["notices"]].count("positional-split") == 1
+    run("report", folder, "--out", "stored.html")
+    assert "does not hold" in (tmp_path / "stored.html").read_text()
+
+    (finished,) = folder.rglob("finished.json")
+    finished.unlink()
+    resumed = run(*RUN)
+    assert resumed.exit_code == 1
+    assert POSITIONAL_SPLIT.sentence in text(resumed)
 
 
 @pytest.mark.parametrize("delimiter", [",", ";", "\t", " "])
