@@ -121,12 +121,12 @@ def _check_key(client: Client, agreement: Agreement, published: FederationSettin
 
     public_key = public_line(key)
     notice = warn_of_trial_key(client.settings, key, published)
-    warning = None
-    if notice is not None:  # the study can run, so this is no failure
-        warning = Finding(check=check, sound=None, came=replace(notice, remedy="").line, todo=notice.remedy)
+    refusal = None
+    if notice is not None:
+        refusal = Finding(check=check, sound=False, came=str(replace(notice, remedy="")), todo=notice.remedy)
     if published is None:
         observation = "readable; not compared: the study's settings were not found"
-        return warning or Finding(check=check, sound=None, came=observation)
+        return refusal or Finding(check=check, sound=None, came=observation)
     entry = published.entry(client.settings.id)
     if published.secure_aggregation is None:
         return Finding(check=check, sound=True, came="readable; the study does not use secure aggregation")
@@ -134,7 +134,7 @@ def _check_key(client: Client, agreement: Agreement, published: FederationSettin
         agreed_key = entry.key if entry else "no such site"
         mismatch = f"its public half is {public_key}, the study has {agreed_key}"
         return Finding(check=check, sound=False, came=mismatch, todo=_FIX_KEY)
-    return warning or Finding(check=check, sound=True, came="matches the public key in the study's settings")
+    return refusal or Finding(check=check, sound=True, came="matches the public key in the study's settings")
 
 
 def _format_one_line(error: Exception) -> str:

@@ -191,7 +191,8 @@ def own_loop(options, answer_round, transcript):
     for client in clients:
         state = Path("private", client.stem).resolve().as_uri()
         # `state` must precede all TOML tables. The appended keys join the file's last table, its [[agreement]].
-        client.write_text(f'state = "{state}"\n{client.read_text()}parent = "{parent}"\nsettings_sha256 = "{digest}"\n')
+        agreement = f'parent = "{parent}"\nsettings_sha256 = "{digest}"\n'
+        client.write_text(f'state = "{state}"\ntrial = true\n{client.read_text()}{agreement}')
         transcript.run(f"privacy open {client}")
 
     def poll_clients():

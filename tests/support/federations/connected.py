@@ -57,9 +57,10 @@ class Federation:
         options: further arguments of `fedbucket new`.
         initial: the weights of model 0.
         edit: rewrites the text of each TOML file before the start.
+        is_trial: whether the sites accept the masking keys that `fedbucket new` has made.
     """
 
-    def __init__(self, folder, *options, initial=INITIAL, edit=lambda text: text):
+    def __init__(self, folder, *options, initial=INITIAL, edit=lambda text: text, is_trial=True):
         if not (folder / "loop").exists():
             create(folder, *options, initial=initial)
         for file in (folder / "loop").rglob("*.toml"):
@@ -68,7 +69,7 @@ class Federation:
         self.bucket = open_store((folder / "bucket").as_uri())
         self.settings = read_federation(self.folder / "federation.toml")
         for client in self.settings.roster:
-            state = f'state = "{(folder / client).as_uri()}"\n'
+            state = f'state = "{(folder / client).as_uri()}"\n' + ("trial = true\n" if is_trial else "")
             agreement_lines = f'parent = "{self.bucket.url}"\nsettings_sha256 = "{self.settings.sha256}"\n'
             client_toml = self.file(client)
             # `state` is a top-level setting, so it goes first. The file's last section is [[agreement]].
