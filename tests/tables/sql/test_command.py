@@ -180,8 +180,13 @@ def test_a_limit_on_the_whole_result_is_found(text, keyword):
     assert Query(text).find_row_limit() == keyword
 
 
+def test_a_query_with_a_limit_is_refused(extract, sqlite):
+    assert "without LIMIT" in extract(sqlite.url, f"{ONE} LIMIT 1", status=1).output
+    assert list_files() == set()
+
+
 def test_a_new_extract_is_private_and_goes_into_a_named_folder(extract, sqlite):
-    assert "LIMIT" in extract(sqlite.url, f"{ONE} LIMIT 1", "--out", "tables/").stderr
+    extract(sqlite.url, ONE, "--out", "tables/")
     assert Path("tables/cohort.parquet").stat().st_mode & 0o777 == 0o600
 
 

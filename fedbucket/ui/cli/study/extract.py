@@ -53,6 +53,13 @@ def command(sql: Path, out: str | None) -> None:
         from fedbucket.tables.sql.extract import extract_table
 
         query = read_query(sql)
+        limit_keyword = query.find_row_limit()
+        if limit_keyword:
+            raise FedbucketError(
+                f"{sql}: expected a query without {limit_keyword}, with which one person's row can push another's out "
+                "of the table, so that ε does not hold. Filter on each person's own values, as in "
+                "WHERE person_id % 10 = 0"
+            )
         target = _choose_target(sql, out)
         database = _ask_for_database()
         earlier_digest = find_query_digest(Path(), target)  # identifies the query of an earlier extract, if any
@@ -61,13 +68,6 @@ def command(sql: Path, out: str | None) -> None:
         if not database.has_read_only_transactions:
             problem = "this database has no read-only transaction: use an account that may only read"
             echo_notice(Notice("writable-database", problem))
-        limit_keyword = query.find_row_limit()
-        if limit_keyword:
-            problem = (
-                f"with {limit_keyword}, adding one person's row can push another person's row out of the table, "
-                "which ε does not cover"
-            )
-            echo_notice(Notice("dependent-rows", problem))
 
         with _show_progress() as on_rows:
             extract = extract_table(database, query, target, on_rows)
