@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, default_collate
 
 from fedbucket.networks.pytorch.data.batches import batches, holds_only_tensors, in_memory, nested_in_memory
 from fedbucket.networks.pytorch.data.hugging_face import select_model_columns
+from fedbucket.networks.pytorch.data.object_graph import replace_tensors
 from fedbucket.networks.pytorch.data.structures import (
     call_model,
     count_rows,
@@ -97,6 +98,9 @@ def load_row(task: Task, dataset: Dataset[Any], index: int) -> Batch:
             inputs, target = example
             return Batch(torch.stack([inputs]), torch.stack([target]), rows=1)
         (batch,) = collate_examples(task, [example])
+        if task.has_own_collate:  # it may return a buffer that the next example overwrites, while this one waits
+            inputs, target = replace_tensors(Tensor.clone, (batch.inputs, batch.targets))
+            batch = Batch(inputs, target, batch.rows)
     if is_single_row(batch):
         return batch
     return Batch(group_rows(batch.inputs), group_rows(batch.targets), rows=1)

@@ -8,6 +8,9 @@ The array `slots` holds the number of the row in each slot, or PADDING_SLOT. A t
 number with PADDING_SLOT, so that all other rows keep their positions.
 """
 
+from pathlib import Path
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
@@ -21,6 +24,8 @@ from fedbucket.networks.pytorch.data.structures import group_rows
 from fedbucket.networks.pytorch.per_example import float32_sum
 from fedbucket.networks.pytorch.per_example.clipped_sum import ClippedGradients
 from fedbucket.networks.pytorch.per_example.lazy_rows import LazyClippedGradients, LazyRows
+from fedbucket.networks.pytorch.per_example.row_loading import lazy_rows
+from fedbucket.networks.pytorch.task import Task
 
 CLIP = 0.5
 
@@ -217,3 +222,15 @@ def test_rows_on_the_general_path_do_not_cut_shared_passes_short():
     assert [work.done for work in mixed] == [96]  # the short rows wait to share passes with those of later blocks
     all_general = rows.plan_work(np.arange(48), is_vectorised=lambda _: False)
     assert [work.done for work in all_general] == [16, 32, 48]  # no row has a reason to wait
+
+
+@pytest.mark.parametrize("micro_batch", [None, 1])
+def test_a_collate_that_reuses_its_buffer_overwrites_no_other_row(micro_batch):
+    buffer = torch.zeros(1, 1)
+
+    def collate(examples):
+        return buffer.fill_(examples[0]), torch.zeros(1)
+
+    rows = lazy_rows(Task(Path("task.py"), SimpleNamespace(collate=collate)), [1.0] * 15 + [-1.0], "cpu", micro_batch)
+    clipped_sum = LazyClippedGradients(nn.Linear(1, 1, bias=False), lambda output, _: output.sum(), CLIP)
+    assert clipped_sum(rows, np.arange(16)).tensors["weight"].item() == pytest.approx(14 * CLIP)
