@@ -49,7 +49,7 @@ def accumulate_gradient(
         with use_precision(settings, device):
             loss = compute_loss(task, module, parts, device)
         torch.autograd.backward(loss * (terms / len(rows)))
-        loss_sum += loss.detach().reshape(()) * terms
+        loss_sum += loss.detach().float().reshape(()) * terms  # float16 would overflow
         total_terms += terms
 
     # Each micro-batch's summed loss was divided by len(rows), because the total number of terms was not known yet.

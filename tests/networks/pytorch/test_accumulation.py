@@ -1,12 +1,17 @@
 """Gradient accumulation and bfloat16 in the built-in trainer."""
 
+from pathlib import Path
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.networks.pytorch.accumulation import limit_micro_batch
+from fedbucket.networks.pytorch.accumulation import accumulate_gradient, limit_micro_batch
+from fedbucket.networks.pytorch.task import Task
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.tasks import make_task, separable, study, train_rounds
 
 X, Y = separable()
@@ -64,3 +69,11 @@ def test_the_defaults_stay_out_of_the_settings_digest():
 def test_per_example_training_refuses_ignored_settings(name, value):
     with pytest.raises((SettingsError, ValueError), match=f"train.{name}"):
         study("dp-sgd", **{name: value})
+
+
+def test_the_sum_of_float16_losses_does_not_overflow():
+    model = nn.Linear(1, 1, bias=False, dtype=torch.float16)
+    dataset = TensorDataset(torch.zeros(64, 1).half(), torch.full((64, 1), 50.0).half())
+    task = Task(Path("task.py"), SimpleNamespace(loss=nn.functional.mse_loss))
+    settings = TrainSettings(learning_rate=0.1, batch_size=64, micro_batch=32)
+    assert accumulate_gradient(task, model, dataset, range(64), settings, "cpu") == 2500
