@@ -11,8 +11,8 @@ Norms and sums use float64, or float32 with a bound on the rounding error (float
 Common layers are *tapped* (layer_hooks.py): a tensor of zeros, the *tap*, is added to the layer's output, and the
 backward pass computes only the tap's gradient δ. The weight gradients are formed from δ and the layer's input, a few
 examples at a time (gradients.py), which takes a fraction of the time and memory. A *trial* run on an input of zeros
-finds these layers. A wrongly detected layer would cost accuracy but no privacy, because the norm is measured on the
-same vector that is summed.
+finds these layers. A wrongly detected layer would cost accuracy but no privacy, because the measured norm bounds
+the same vector that is summed.
 
 Dropout draws separately for every slot, including empty ones, so removing an example changes no other draw. The draws
 must be secret (`networks.pytorch.training.seed_secretly`).
@@ -274,7 +274,7 @@ class ClippedGradients:
         return count_gradient_bytes(self._list_trained(), self._layers or {})
 
     def measure_norms(self, inputs: Any, targets: Any) -> Tensor:
-        """Return each example's gradient norm before clipping: shape (n,), float64. It is exact, and not private."""
+        """Return each example's gradient norm before clipping: shape (n,), float64. It has no noise."""
         state = self._record_state()
         if self._layers is None:
             self._layers = self._find_tapped_layers(state, inputs, targets)

@@ -192,7 +192,7 @@ class Factored:
                 ordered = view_channels_last(total) if product.channels_last else total
                 ordered += (deltas.T @ rows).view(ordered.shape)
             if product.bias is not None:
-                sums[product.bias].add_(deltas.sum(0))
+                sums[product.bias].view(len(total)).add_(deltas.sum(0))  # broadcasting would exceed the norm
 
     def blank(self, examples: Tensor) -> "Factored":
         deltas = _zero_examples(self.product.deltas, examples)

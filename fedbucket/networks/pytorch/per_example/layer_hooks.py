@@ -194,12 +194,11 @@ class Taps(TorchFunctionMode):
         return names
 
     def linear(self, input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:  # noqa: A002 - torch's name
-        """Compute `torch.nn.functional.linear`, with a tap."""
-        are_both_watched = id(weight) in self._names and id(bias) in self._names
-        if bias is not None and are_both_watched:
-            has_usual_shapes = weight.ndim == 2 and bias.ndim == 1
-            if has_usual_shapes:
-                return self._linear_without_copies(input, weight, bias)
+        """Compute `torch.nn.functional.linear`, with a tap if it has a matrix and at most one bias per output."""
+        if weight.ndim != 2 or (bias is not None and bias.shape != weight.shape[:1]):
+            return functional.linear(input, weight, bias)
+        if bias is not None and id(weight) in self._names and id(bias) in self._names:
+            return self._linear_without_copies(input, weight, bias)
         output = functional.linear(input, *self.detach_parameters(weight, bias))
         return self.tap(output, weight, bias, input, linear_gradient)
 

@@ -34,6 +34,7 @@ _MODEST_ACTIVATIONS = 2**18  # elements per example, including attention scores
 _MODEST_WEIGHTS = 2**21  # trained weights
 _MAX_GPU_SLOTS = 8192
 _GPU_SHARE = 0.5  # of the total memory, for a micro-batch; the rest is for the weights, the sums and their chunks
+_MAX_GPU_BYTES = 2**35  # keeps each float32 tensor within 2³¹ elements, the limit of some kernels
 _GPU_COPIES = 2  # a pass also holds temporary tensors
 
 
@@ -88,7 +89,8 @@ def gpu_micro_batch(gpu: torch.device, activation_bytes: int, gradient_bytes: in
         activation_bytes: what one example's forward pass keeps for the backward pass.
         gradient_bytes: the size of one example's gradients, as in `count_gradient_bytes`.
     """
-    fitting = int(_GPU_SHARE * count_gpu_memory(gpu)) // (_GPU_COPIES * (activation_bytes + gradient_bytes))
+    budget = min(_MAX_GPU_BYTES, int(_GPU_SHARE * count_gpu_memory(gpu)))
+    fitting = budget // (_GPU_COPIES * (activation_bytes + gradient_bytes))
     return min(_MAX_GPU_SLOTS, 1 << (max(LANES, fitting).bit_length() - 1))
 
 

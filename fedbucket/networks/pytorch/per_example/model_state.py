@@ -190,7 +190,7 @@ class _WatchedWeights:
     def _read_fingerprints(self) -> dict[str, object]:
         """Return each weight's count of writes and its sampled values. A GPU is read only once."""
         samples = [weight.take(self._sampled_indices[name]) for name, weight in self._weights.items()]
-        values = torch.stack(samples).tolist() if samples else []
+        values = torch.stack([sample.to(samples[0].device) for sample in samples]).tolist() if samples else []
         counts = map(count_writes, self._weights.values())
         return dict(zip(self._weights, zip(counts, values, strict=True), strict=True))
 

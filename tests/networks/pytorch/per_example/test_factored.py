@@ -143,3 +143,24 @@ def test_a_non_finite_example_counts_as_zero(value):
     expected = clipped_gradient_sum(model, sum_outputs, x[:1], x[:1], clip_norm=1.0)
     assert total.non_finite == 1
     assert torch.equal(total.tensors["weight"], expected.tensors["weight"])
+
+
+class OddLinear(nn.Module):
+    def __init__(self, bias_shape):
+        super().__init__()
+        self.weight = nn.Parameter(torch.randn(32, 32) / 10)
+        self.bias = nn.Parameter(torch.randn(bias_shape))
+
+    def forward(self, x):
+        return nn.functional.linear(x[0], self.weight, self.bias).reshape(1, -1)
+
+
+@pytest.mark.parametrize("bias_shape", [(4, 32), (1, 32), (4, 1), (1,), ()])
+def test_a_broadcast_bias_gets_its_own_gradient(bias_shape):
+    torch.manual_seed(0)
+    model = OddLinear(bias_shape)
+    x = torch.randn(1, 4, 32)
+    y = torch.tensor([3])
+    sums = clipped_gradient_sum(model, cross_entropy, x, y, clip_norm=0.01).tensors
+    for name, expected in reference_clipped_sum(model, x, y, clip_norm=0.01).items():
+        assert torch.allclose(sums[name], expected, atol=1e-7)
