@@ -30,7 +30,7 @@ from fedbucket.tables.formats.workbooks import STATISTICAL
 from fedbucket.tables.rows.respelling import with_twin_levels
 
 _MAY_HAVE_LABELS = ("", *STATISTICAL)  # the suffixes of `data`; a folder has none
-_NEEDED_RELEASES = {3: "0.13.0"}  # by reading
+_NEEDED_RELEASES = {3: "0.13.0", 4: "0.14.0"}  # by reading
 _Mark = TypeVar("_Mark", bound=Document)
 
 

@@ -35,8 +35,8 @@ def version_of(client):
 
 def test_a_new_study_gets_a_mark_that_names_its_release():
     state = state_with({})
-    assert version_of(keep_started_reading(CLIENT, SETTINGS, state)) == 3
-    assert json.loads(state.read(MARK)) == {"version": 3, "needs_fedbucket": "0.13.0"}
+    assert version_of(keep_started_reading(CLIENT, SETTINGS, state)) == 4
+    assert json.loads(state.read(MARK)) == {"version": 4, "needs_fedbucket": "0.14.0"}
 
 
 def test_an_approval_of_0_12_0_gets_that_releases_marks():
@@ -46,7 +46,7 @@ def test_an_approval_of_0_12_0_gets_that_releases_marks():
     assert json.loads(state.read(LABELS)) == {"by_label": True}
 
 
-@pytest.mark.parametrize(("stored", "declared"), [(2, 3), (3, 2)])
+@pytest.mark.parametrize(("stored", "declared"), [(2, 3), (3, 2), (3, 4)])
 def test_the_stored_mark_wins(stored, declared):
     state = state_with({MARK: {"version": stored}, LABELS: {"by_label": True}, RELEASE: {}})
     assert version_of(keep_started_reading(with_reading_version(CLIENT, declared), SETTINGS, state)) == stored
@@ -78,8 +78,8 @@ def test_a_retired_reading_is_refused(read, objects):
 @pytest.mark.parametrize(
     ("mark", "error", "message"),
     [
-        ({"version": 4, "needs_fedbucket": "0.14.0"}, UpgradeNeeded, r"0\.14\.0"),
-        ({"version": 4}, UpgradeNeeded, "upgrade"),
+        ({"version": 5, "needs_fedbucket": "0.15.0"}, UpgradeNeeded, r"0\.15\.0"),
+        ({"version": 5}, UpgradeNeeded, "upgrade"),
         ({"version": 3, "later": True}, InvalidDocument, "later"),
     ],
 )
@@ -119,10 +119,10 @@ def test_a_model_records_its_reading_without_changing_its_json(metadata):
     assert read_model_reading(recorded, "model") == 3
     assert [json.loads(text) for text in recorded.values()] == [json.loads(next(iter(metadata.values()), "[]"))]
     with pytest.raises(UpgradeNeeded):
-        read_model_reading(record_model_reading(metadata, 4), "model")
+        read_model_reading(record_model_reading(metadata, 5), "model")
 
 
 def test_a_client_with_its_own_training_function_marks_its_study(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=2)).run(Random(0))
     for name in federation.settings.roster:
-        assert json.loads(federation.client(name).state.read(MARK))["version"] == 3
+        assert json.loads(federation.client(name).state.read(MARK))["version"] == 4

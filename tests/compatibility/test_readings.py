@@ -32,7 +32,7 @@ from tests.compatibility.table_studies import (
 
 pytestmark = pytest.mark.lengthy
 
-NEW_MARK = {"version": 3, "needs_fedbucket": "0.13.0"}
+NEW_MARK = {"version": 4, "needs_fedbucket": "0.14.0"}
 SAVED_MODEL = "a/models/grove.study/model.safetensors"
 USES_OF_OWN_ROWS = [
     ("check", "a/client.toml", "--study", "study"),
@@ -99,7 +99,7 @@ def remove_marks(folder):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.parametrize(("origin", "version"), [("release", 2), ("current", 3)])
+@pytest.mark.parametrize(("origin", "version"), [("release", 2), ("current", 4)])
 def test_every_use_of_a_study_has_its_reading(origin, version, readings):
     if origin == "release":
         unpack_study(f"{RELEASE_COMMIT}/consortium-unfinished")
@@ -122,7 +122,7 @@ def test_every_use_of_a_study_has_its_reading(origin, version, readings):
 
 
 @pytest.mark.parametrize("name", ["mlp", "survival-exact"])
-@pytest.mark.parametrize(("origin", "version"), [("release", 2), ("current", 3)])
+@pytest.mark.parametrize(("origin", "version"), [("release", 2), ("current", 4)])
 def test_a_runs_model_predicts_with_its_reading(name, origin, version, readings):
     if origin == "release":
         unpack_study(f"{RELEASE_COMMIT}/{name}-unfinished")
@@ -290,5 +290,5 @@ def test_an_old_coordinators_function_carries_the_models_reading(versions, tmp_p
     consortium.assert_complete("risk")
 
     predictions = fedbucket("predict", "a/models/grove.risk", "new.csv")
-    assert set(readings) == {3}
+    assert set(readings) == {4}
     assert predictions == released(consortium.root, "predict", "a/models/grove.risk", "new.csv")

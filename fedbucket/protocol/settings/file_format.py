@@ -18,11 +18,12 @@ Writing = Literal["codes", "labels"]
 
 OLDEST_READING = 2
 """The `reading_version` of release 0.12.0. Earlier readings are retired."""
-NEWEST_READING = 3
+NEWEST_READING = 4
 """The `reading_version` of everything new."""
 _TOP_CODE_READING = 3
 _OFFICE_READING = 3
 _PADDING_READING = 3
+_IDENTIFIER_READING = 4
 # Settings of 0.12.0's `[file]`, each with the one value that selected no retired reading. That value has no effect.
 _FORMER_SETTINGS = {"labelled_numbers": True, "filler_labels": False, "reading_version": OLDEST_READING}
 
@@ -164,6 +165,10 @@ class FileFormat(Document):
     def ignores_padding(self) -> bool:
         """Whether 1.00 and 1e+00 are spellings of 1, in any kind of column."""
         return self.reading_version >= _PADDING_READING
+
+    def has_exact_identifiers(self, name: str) -> bool:
+        """Return whether 1.1 and 1.10 are two persons in a column."""
+        return self.column(name).exact_codes and self.reading_version >= _IDENTIFIER_READING
 
     def with_exact_codes(self, names: Iterable[str]) -> Self:
         """Return the declaration with `exact_codes` in these columns too."""

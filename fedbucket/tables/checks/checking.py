@@ -18,6 +18,7 @@ from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.blocks.tally import Tally
 from fedbucket.tables.checks.label_doubts import LabelReading, list_label_readings, select_labelled
+from fedbucket.tables.checks.merged_identifiers import MergedIdentifiers
 from fedbucket.tables.checks.number_profile import NumberProfile
 from fedbucket.tables.checks.row_groups import RowGroups
 from fedbucket.tables.checks.text_counts import TextCounts
@@ -87,6 +88,7 @@ class Checked(Document):
         profiles: for each numeric or date column, a summary of its values, including those of excluded rows.
         label_readings: for each column of an SPSS or Stata file, how its labelled codes are read.
         labelled: the part of each column's counts that its labelled cells contribute.
+        merged_identifiers: a flaw that names different identifiers which are read as one person, if there are any.
     """
 
     missing_columns: tuple[str, ...]
@@ -114,6 +116,7 @@ class Checked(Document):
     profiles: dict[str, InstanceOf[NumberProfile]] = Field(default_factory=dict, exclude=True, repr=False)
     label_readings: dict[str, dict[str, InstanceOf[LabelReading]]] = Field(default_factory=dict, exclude=True)
     labelled: dict[str, CheckedColumn] = Field(default_factory=dict, exclude=True)
+    merged_identifiers: str | None = Field(None, exclude=True)
 
     @property
     def indistinguishable(self) -> int:
@@ -154,7 +157,15 @@ def check(
     wanted = [*table.columns, *table.embedded, *identifier_columns]
     # Only a study of sums can train on a streamed table. For any other, `read_blocks` must enforce the memory limit.
     may_exceed_memory = is_streamed and table.uses_sums
-    for block in read_blocks(path, table, wanted, skipped, observe, is_streamed=may_exceed_memory):
+    merged = MergedIdentifiers(path, table.person) if table.person else None
+
+    def observe_block(raw: RawBlock) -> None:
+        if merged is not None:
+            merged.add(raw)
+        if observe is not None:
+            observe(raw)
+
+    for block in read_blocks(path, table, wanted, skipped, observe_block, is_streamed=may_exceed_memory):
         cells.add(block)
         groups.add(block)
         for name, tally in identifiers.items():
@@ -177,6 +188,7 @@ def check(
         skipped_lines=tuple(malformed.line for malformed in skipped),
         persons=identifier_counts[table.person].distinct if table.person else None,
         unidentified=unidentified,
+        merged_identifiers=merged.describe() if merged else None,
         has_only_empty_lines=table.skip_empty_lines and not counts["rows"] and any(read_raw(path, wanted)),
     )
 

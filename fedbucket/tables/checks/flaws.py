@@ -1,6 +1,7 @@
 """Describe the *flaws* of a table: lines and cells that would be misread, although each value fits the schema.
 
-One row can decide a flaw. So `new`, `check`, a local run and `predict` stop at it, and `join` and `approve` only warn.
+One row can decide a flaw. So `new`, `check`, a local run and `predict` stop at it, `join` only warns, and no round
+looks for it. `approve` warns too, but stops and asks if the flaw lets one row affect others, which would break ε.
 """
 
 import filecmp
@@ -53,12 +54,24 @@ def list_flaws(detection: Detection, columns: Sequence[str]) -> list[str]:
     return flaws
 
 
-def list_line_flaws(detection: Detection) -> Iterator[str]:
-    """Yield the totals, second headers and second tables."""
+def list_derived_rows(detection: Detection) -> list[str]:
+    """Return those flaws in which lines derive from other rows: copies and totals."""
+    totals = [_describe_totals(audit, rows) for audit, rows in _list_totals(detection) if rows]
+    return [*list_copies([detection]), *totals]
+
+
+def _list_totals(detection: Detection) -> Iterator[tuple[PartAudit, list[Row]]]:
+    """Yield each part with the totals that its arithmetic or its formulas show."""
     for audit, totals in detection.survey.audit.list_totals(detection.survey.values):
         by_line = {row.line.number: row for row in (*_list_summaries(detection, audit.part), *totals)}
-        if by_line:
-            yield _describe_totals(audit, [by_line[number] for number in sorted(by_line)])
+        yield audit, [by_line[number] for number in sorted(by_line)]
+
+
+def list_line_flaws(detection: Detection) -> Iterator[str]:
+    """Yield the totals, second headers and second tables."""
+    for audit, totals in _list_totals(detection):
+        if totals:
+            yield _describe_totals(audit, totals)
         elif audit.other_headers:
             yield (
                 f"{_locate(audit, audit.other_headers[0])} is a second header that differs from the first, so the "

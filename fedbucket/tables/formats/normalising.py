@@ -156,6 +156,11 @@ def level_key(cell: str) -> str:
     return "" if text in _MISSING_MARKERS else text
 
 
+def exact_identifier_key(cell: str) -> str:
+    """Return the key of an identifier with `exact_codes`. Unlike `level_key`, it keeps every digit and mark."""
+    return fold_text(cell) if level_key(cell) else ""
+
+
 def code_key(cell: str) -> str:
     """Return the key of a category with `exact_codes`. Unlike `level_key`, it tells 1.50 from 1.5, and 1,000 from 1."""
     text = fold_text(cell)

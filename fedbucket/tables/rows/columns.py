@@ -136,7 +136,7 @@ def read_split(
 def code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
     """Return a numeric code for each cell of a person column, and 0 for a missing identifier."""
     raw = cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells)
-    identifiers = parse_identifiers(raw)
+    identifiers = parse_identifiers(raw, is_exact=isinstance(cells, ParsedCells) and cells.has_exact_keys)
     # `keys` holds the normalised text of each distinct cell, and `key_indices` points every cell to its key.
     distinct_codes = [text_code(key) if key else 0 for key in identifiers.keys]
     codes = np.array(distinct_codes, np.int64)[identifiers.key_indices]

@@ -16,7 +16,7 @@ from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.blocks.tally import Tally, hash_texts
 from fedbucket.tables.formats.cells import is_absent, is_identifier_name
 from fedbucket.tables.formats.normalising import parse_number
-from fedbucket.tables.formats.sources import read_raw
+from fedbucket.tables.formats.sources import declaration_of, read_raw
 from fedbucket.tables.rows.parsing import ParsedCells, parse_identifiers
 from fedbucket.tables.schema.code_systems import names_code_system
 from fedbucket.tables.schema.sites import Sites
@@ -178,8 +178,9 @@ def hash_identifiers(cells: Sequence[str]) -> NDArray[np.int64]:
 def _tally_persons(file: str | Path, column: str) -> Tally:
     """Return the number of rows of each person in a file, by the hash of the identifier."""
     tally = Tally(source=file)  # starts empty; the source only selects its scratch folder
+    is_exact = declaration_of(file).has_exact_identifiers(column)
     for block in read_raw(file, [column]):
-        tally.add(hash_identifiers(parse_identifiers(block.columns[column])))
+        tally.add(hash_identifiers(parse_identifiers(block.columns[column], is_exact=is_exact)))
     return tally
 
 
