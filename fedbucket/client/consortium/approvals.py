@@ -8,6 +8,7 @@ from typing import Literal
 
 from fedbucket.client.consortium.expiry import is_expiry_confirmed, note_clock
 from fedbucket.client.consortium.member import Member
+from fedbucket.client.ledger.open_metrics import shares_open_metrics
 from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import DeclineCode, Departure, DepartureCode, Members, Opening
@@ -160,14 +161,15 @@ def check_approval(member: Member, settings: FederationSettings, approval: Appro
 
 
 def check_mechanism(member: Member, settings: FederationSettings) -> None:
-    """Raise ConsentRefused unless the member accepts the study's mechanism, and its ε if secure aggregation fails."""
+    """Raise ConsentRefused unless the member accepts the study's mechanism, its metrics, and its ε without masks."""
     accepted_mechanisms = member.membership(settings.name).mechanisms
     mechanism = settings.privacy.mechanism
+    problem = None
     if accepted_mechanisms is not None and mechanism not in accepted_mechanisms:
-        if settings.uses_dp:
-            problem = f"uses the mechanism {mechanism!r}"
-        else:
-            problem = "has no differential privacy"
+        problem = f"uses the mechanism {mechanism!r}" if settings.uses_dp else "has no differential privacy"
+    elif accepted_mechanisms is not None and "none" not in accepted_mechanisms and shares_open_metrics(settings):
+        problem = 'sends metrics without noise (metrics.share = "open")'
+    if problem is not None:
         raise ConsentRefused(
             f"{settings.name} {problem}, and {member.id} accepts only {list(accepted_mechanisms)} (`mechanisms` in "
             "[[consortium]] of client.toml). Nothing was sent: decline the study with the code `privacy`, or change "

@@ -81,7 +81,7 @@ class Membership(Document):
     relayed: bool = False
     """Whether only the deployed functions can read the parent bucket. Commands then read the functions' copies."""
     mechanisms: tuple[str, ...] | None = Field(None, exclude_if=absent_unless_used)
-    """The values of `privacy.mechanism` that a study may have. None accepts any, including "none"."""
+    """The values of `privacy.mechanism` that a study may have. None accepts any. Open metrics need "none" too."""
     max_epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)
     """The largest ε of a study if its secure aggregation fails, as in `Agreement`. None accepts any."""
     default_table: Identifier | None = Field(None, exclude_if=absent_unless_used)
@@ -174,7 +174,7 @@ class ClientSettings(Document):
     identity: tuple[Identity, ...] = ()
     """The identities with which the client's functions access a parent bucket in another cloud."""
     trial: bool = Field(default=False, exclude_if=lambda trial: not trial)
-    """Whether one person runs all sites, so that masking keys from `fedbucket new` need no warning."""
+    """Whether one person runs all sites, so that masking keys from `fedbucket new` are accepted."""
 
     _table_name: str = PrivateAttr(DEFAULT_TABLE)
 

@@ -72,6 +72,7 @@ class LocalChecks:
         notices: the problems and the warnings, the problems first.
         weights: how many weights a round trains, for the forecast of its noise; None if it is unknown here.
         quartiles: the local quartiles of each column with an agreed unit or a plausible range. They have no noise.
+        linked_rows: the totals, copies and merged identifiers in the table, which the approver must repair or confirm.
     """
 
     task_problem: str | None
@@ -81,6 +82,7 @@ class LocalChecks:
     notices: list[Notice] = field(default_factory=list)
     weights: int | None = None
     quartiles: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    linked_rows: list[str] = field(default_factory=list)
 
     def to_json(self) -> dict[str, Any]:
         """Return the field `checks` of `approve --json`."""
@@ -129,6 +131,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         checks,
         task_problem=_check_task(member, folder, settings),
         details=[place_headings(detail, table_name) for detail in details],
+        linked_rows=[place_headings(flaw, table_name) for flaw in checks.linked_rows],
         preflight=preflight.outcome if preflight else None,
         notices=[notice.reworded(partial(place_headings, table=table_name)) for notice in notices],
         weights=_count_noised(settings, model),
@@ -255,6 +258,8 @@ def _check_data(
         details=details,
         notices=_list_table_notices(findings),
         quartiles=findings.checked.quartiles,
+        # A download has another path at each review, but the console compares a confirmed question by its text.
+        linked_rows=[flaw.replace(str(source), client.data) for flaw in fitness.linked_rows],
     )
 
 

@@ -8,9 +8,11 @@ from typing import Literal
 from fedbucket.client.consortium.member import Member
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError
 from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.approve.review import Review
+from fedbucket.wording import full_stop
 
-Topic = Literal["unchecked-data", "partial", "no-privacy"]
+Topic = Literal["unchecked-data", "real-rows", "partial", "no-privacy"]
 
 ASK_FOR_BUDGET = "Total ε to grant for this unit, over all studies"
 ASK_FOR_FINGERPRINT = (
@@ -44,6 +46,14 @@ def list_questions(review: Review) -> list[Question]:
     if review.checks is not None and review.checks.data == "unreadable":
         text = "The data cannot be read from here. Approve without checking them?"
         questions.append(Question("unchecked-data", text))
+    if review.checks is not None and review.checks.linked_rows:
+        # This is no refusal, which the coordinator would see, and which one row could decide.
+        findings = " ".join(full_stop(escape_invisible(flaw)) for flaw in review.checks.linked_rows)
+        text = (
+            f"{findings} One row would then affect others, which distorts the result and breaks any ε. Repair the "
+            "file and approve again, but do not decline because of it. Or is the file right as it is read?"
+        )
+        questions.append(Question("real-rows", text))
     rounds = review.affordable_rounds  # None unless the budget is too small for all rounds
     # With an existing approval, the approver is only confirming a changed table, and the approved rounds stay.
     if rounds is not None and review.approval is None:

@@ -62,6 +62,7 @@ class _Answers:
     fingerprint: str | None
     partial: bool
     unchecked_data: bool
+    real_rows: bool
     can_ask: bool
 
 
@@ -90,6 +91,9 @@ def _parse_epsilon(value: str) -> float:
 @click.option("--fingerprint", help="The member list's fingerprint, as the other members see it.")
 @click.option("--partial", is_flag=True, help="Approve although the budget pays for only the first rounds.")
 @click.option("--unchecked-data", is_flag=True, help="Approve although you cannot read the data.")
+@click.option(
+    "--real-rows", is_flag=True, help="Confirm that what looks like totals, copies or merged persons is right."
+)
 @click.option("--confirm-table", is_flag=True, help="Approve a changed table, if nothing has been sent yet.")
 @click.option(
     "--other-budget", type=_parse_epsilon, metavar="EPSILON", help="Grant a separate ledger for the study's unit."
@@ -124,6 +128,7 @@ def command(
     sheet: Path | None,
     as_json: bool,
     confirm_table: bool = False,
+    real_rows: bool = False,
 ) -> None:
     """Review a consortium's study, and approve or decline it.
 
@@ -134,7 +139,7 @@ def command(
     """
     _check_options(click.get_current_context().params)
     can_ask = is_interactive() and not as_json
-    answers = _Answers(yes, fingerprint, partial, unchecked_data, can_ask)
+    answers = _Answers(yes, fingerprint, partial, unchecked_data, real_rows, can_ask)
     approver = name_approver(approver)
 
     with plain_errors(extra="secure", after="`fedbucket studies` shows whether a decision was recorded"):
@@ -295,6 +300,7 @@ def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:
     """Have a flag or the user confirm each question, and return their topics. An unconfirmed question raises."""
     flag_by_topic = {
         "unchecked-data": ("--unchecked-data", answers.unchecked_data),
+        "real-rows": ("--real-rows", answers.real_rows),
         "partial": ("--partial", answers.partial),
         "no-privacy": ("--yes", answers.yes),  # scripts approve such studies with --yes alone
     }
