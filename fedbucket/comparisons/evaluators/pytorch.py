@@ -91,7 +91,8 @@ class NeuralEvaluator(Evaluator[Module]):
                 datasets["training"] = self.site.read_examples()
         with suppress(TaskError):
             datasets["held-out" if test is None else "test"] = self._evaluation_rows(test)
-        return warn_of_similar_examples(datasets)
+        with self._task.blamed("data()"):
+            return warn_of_similar_examples(datasets)
 
     def open_model(self, data: bytes) -> Module:
         module = self.kind.open_module()

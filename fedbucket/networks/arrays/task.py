@@ -85,7 +85,7 @@ class ArrayTask:
         config = {name: getattr(train, name) for name in type(train).model_fields}
         config |= {"round": round_, "seed": seed}
         _seed_globals(seed)
-        with share_with_children(self.task_import), self.running("train()"):
+        with self.running("train()"):
             trained = as_weights(self.module.train(_copy(weights), source, config), f"{self.path}: train()")
             return conform_weights(
                 trained,
@@ -141,12 +141,12 @@ class ArrayTask:
 
     @contextmanager
     def running(self, call: str) -> Iterator[None]:
-        """Return a context for the task's code, which wraps its errors in TaskError.
+        """Return a context for the task's code, which wraps its errors in TaskError, and lets its workers import it.
 
         Any `numpy.seterr` call of the task is undone afterwards. Otherwise fedbucket's clipping of the update could
         raise a floating-point error. That failure would depend on private data, and the parent would notice it.
         """
-        with blame_task(self.path, call), np.errstate(**np.geterr()):
+        with blame_task(self.path, call), share_with_children(self.task_import), np.errstate(**np.geterr()):
             yield
 
 

@@ -16,8 +16,8 @@ A model's *base* is its frozen part, such as the pretrained network under a trai
 """
 
 import gc
-from collections.abc import Callable, Mapping, Sequence, Sized
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -48,6 +48,7 @@ from fedbucket.protocol.settings import Table
 from fedbucket.protocol.visible import escape_invisible
 
 _DEFAULT_LOSS_DESCRIPTION = "cross entropy, the loss of a task without loss(output, target),"
+_WORKER_PRELOAD = "fedbucket.networks.pytorch.worker_preload"
 _MAX_DESCRIBED_PARTS = 4  # a longer list is described as a whole
 _LARGE_BASE_BYTES = 2**24  # frozen weights above this size count as large
 _large_models: WeakSet[Module] = WeakSet()  # the models with a large base that are still in memory
@@ -184,7 +185,7 @@ class Task:
 
     def train(self, model: Module, source: str, round_: int) -> None:
         """Let the task train `model` in place."""
-        with share_with_children(self.task_import), self.blamed("train()"):
+        with self.blamed("train()"):
             returned = self.module.train(model, source, round_)
         # Returning a wrapper of `model`, such as its compiled version, is harmless, because they share their
         # parameters.
@@ -311,13 +312,17 @@ class Task:
             "need a collate(examples) that returns such a batch"
         )
 
-    def blamed(self, call: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def blamed(self, call: str) -> Iterator[None]:
         """Return a context that wraps any error of the task's code in a TaskError with the task's line number.
+
+        Processes that the code starts in it, such as a DataLoader's workers, can import the task.
 
         Args:
             call: the running code as the message names it, such as "model()".
         """
-        return blame_task(self.path, call)
+        with blame_task(self.path, call), share_with_children(self.task_import):
+            yield
 
 
 def has_large_base(module: Module) -> bool:
@@ -361,7 +366,7 @@ def load_task(path: Path, table: Table | None = None, approved_sha256: str | Non
     missing = [name for name in ("model", "data") if not callable(getattr(module, name, None))]
     if missing:
         raise TaskError(f"{path}: expected functions model() and data(); {' and '.join(missing)} missing")
-    return replace(task, task_import=record_import(source, table, module))
+    return replace(task, task_import=record_import(source, table, module, _WORKER_PRELOAD))
 
 
 def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:
