@@ -44,7 +44,7 @@ from fedbucket.protocol.settings.identity import AzureInAzure, GoogleInAzure
 from fedbucket.protocol.stores import azure_in_azure
 from fedbucket.protocol.stores.azure_login import DefaultLogin
 from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page, Protection, StoredVersion
-from fedbucket.protocol.stores.parts import PART, Ranged, Upload
+from fedbucket.protocol.stores.parts import PART, PUT_BLOB_LIMIT, Ranged, Upload
 from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, WRONG_CLOCK, date_of
 from fedbucket.protocol.stores.spool import Spool
 from fedbucket.protocol.stores.transport import stream_uploads
@@ -52,7 +52,6 @@ from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emu
 
 _Identity = GoogleInAzure | AzureInAzure
 
-PUT_BLOB_LIMIT = 5000 * 2**20  # bytes: the most that Azure accepts in one Put Blob
 _CREATE_ONLY: dict[str, Any] = {"match_condition": MatchConditions.IfMissing}
 _CLOCK_TOLERANCE = 15 * 60  # seconds by which Azure lets a request's date differ from its own
 _SCOPE = "https://storage.azure.com/.default"
@@ -106,6 +105,7 @@ class AzureStore(CloudStore):
     taken = frozenset({412, "BlobAlreadyExists", "UnauthorizedBlobOverwrite"})  # how a failed precondition is reported
     faults = (AzureError, HTTPError, OSError)
     single = 64 * 2**20  # bytes; a larger stream is spooled to a temporary file
+    largest_put = PUT_BLOB_LIMIT
     erasing_permission = (
         'the role Storage Blob Data Owner, or the narrower role "erase versions" that operators get from '
         "`terraform apply`"
@@ -153,7 +153,8 @@ class AzureStore(CloudStore):
         # The conflict came from a crashed writer's uncommitted blocks. They can make Put Blob fail for a week, but a
         # block upload still works.
         blocks = _Blocks(blob, write_token)
-        blocks.send(data)
+        for offset in range(0, len(data), PART):  # Azure's limit for one block is lower than for Put Blob
+            blocks.send(data[offset : offset + PART])
         return blocks.finish()
 
     def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:

@@ -111,6 +111,18 @@ def test_denied_block_upload_names_the_setting(monkeypatch):
 
 
 @pytest.mark.usefixtures("streams_at_any_size")
+def test_object_just_above_azures_limit_names_the_setting(monkeypatch):
+    assert azure.AzureStore.largest_put == 5000 * 2**20
+    monkeypatch.setattr(azure.AzureStore, "largest_put", 10)
+    monkeypatch.setattr(azure, "PUT_BLOB_LIMIT", 10)
+    with bucket_behind_proxy("azure") as proxy:
+        proxy.rule = add_only
+        open_store(proxy.url).create("fits", bytes(10))
+        with pytest.raises(StoreError, match="staged_blocks"):
+            open_store(proxy.url).create("model", bytes(11))
+
+
+@pytest.mark.usefixtures("streams_at_any_size")
 def test_a_streamed_put_blob_is_sent_again_from_its_first_byte():
     with bucket_behind_proxy("azure") as proxy:
         faults = [(503, "ServerBusy")]

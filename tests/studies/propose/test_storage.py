@@ -4,10 +4,16 @@ import numpy as np
 import pytest
 
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.storage import forecast_storage, note_azure_memory, note_large_storage
+from fedbucket.studies.propose.storage import (
+    forecast_storage,
+    note_azure_memory,
+    note_large_storage,
+    warn_of_staged_blocks,
+)
 from tests.support.federations.connected import Federation, create, run_successfully
 from tests.support.neural.linear import PROTECTED, answer
 from tests.support.neural.tasks import study
+from tests.support.settings import federation_settings
 from tests.support.studies.member_folders import MemberFolders
 
 WIDTH = 200_000
@@ -89,3 +95,28 @@ def test_the_note_counts_checkpoints():
 def test_only_a_large_output_needs_memory_and_only_in_azure(url, millions, notes):
     notices = note_azure_memory(study("none"), describe_model(millions), url)
     assert ["needs up to 960" in notice.sentence for notice in notices] == [True] * notes
+
+
+@pytest.mark.parametrize(
+    ("parent", "inbox", "millions", "parties"),
+    [
+        ("az://a/b", None, 1310, None),  # 4,997 MiB
+        ("az://a/b", None, 1311, "the coordinator"),
+        ("gs://b", "gs://inbox", 1311, None),
+        ("gs://b", "az://a/inbox", 436, None),
+        ("gs://b", "az://a/inbox", 437, "alder"),  # a checkpoint takes 12 bytes per weight
+    ],
+)
+def test_objects_above_azures_limit_need_staged_blocks(parent, inbox, millions, parties):
+    settings = federation_settings(quorum=1, client=[{"id": "alder", "examples": 96, "inbox": inbox}])
+    sentences = [notice.sentence for notice in warn_of_staged_blocks(settings, describe_model(millions), parent)]
+    assert sentences == ([f"This model needs `staged_blocks` in Azure, for {parties}."] if parties else [])
+
+
+def test_start_warns_if_only_the_masked_update_needs_staged_blocks(tmp_path, monkeypatch):
+    create(tmp_path, "--secure-aggregation")
+    np.savez(tmp_path / "init.npz", **INITIAL)
+    monkeypatch.setattr("fedbucket.studies.propose.storage.PUT_BLOB_LIMIT", 5 * WIDTH)  # the model takes 4 * WIDTH
+    monkeypatch.setattr("fedbucket.studies.propose.storage._is_in_azure", lambda url: url.startswith("file://"))
+    options = ("--parent", (tmp_path / "bucket").as_uri(), "--init", tmp_path / "init.npz")
+    assert "needs `staged_blocks`" in run_successfully("start", tmp_path / "loop/federation.toml", *options)
