@@ -114,7 +114,7 @@ def measure(case: Case, scratch: Path) -> dict[str, Any]:
         placement.client_variables.update(
             stack.enter_context(delaying_proxy(emulator_variables, case.delay, client_requests))
         )
-        functions = Functions(placement, parent_variables, run.path / "functions", run.logs, router, case.timer)
+        functions = Functions(placement, parent_variables, run.logs, router, case.timer)
         stack.enter_context(functions.running(settings))
         parent_rounds.start(open_store(placement.parent_bucket), settings, model)
         if not recorder.wait_for(last_model, _STALL_TIMEOUT):

@@ -18,6 +18,8 @@ from fedbucket.deployment.self_hosted.retention import list_working_files, remov
 from fedbucket.learners.kind import Functions
 from fedbucket.local.delivery import Chaos, Queue
 from fedbucket.local.doubtful_columns import with_column_warning
+from fedbucket.local.emulators.results import find_unscored, score_run
+from fedbucket.local.emulators.run_folder import EmulatedRun
 from fedbucket.local.executor import Executor
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.forked_clients import ask_for_huge_pages
@@ -109,12 +111,20 @@ def run_federation(
     run = _choose_run_folder(folder, out.resolve(), simulate=simulate, charge_ledgers=charge_ledgers)
     if started is not None:
         find_run_reading(folder, run)  # refuses a retired reading of cells, before anything is recomputed
+    progress = Progress(show, settings.total_rounds)
+    emulated = EmulatedRun(run.path)
+    trains_differently = simulate or charge_ledgers or init is not None or tasks is not None
+    unscored = None if trains_differently else find_unscored(folder, emulated)
+    if unscored is not None:
+        with lock_run(emulated):
+            progress.note(f"{run.path} holds a finished emulated run: scoring its model")
+            return emulated, score_run(unscored, emulated, progress, announce=announce, report=report)
+
     has_started = bool(read_rounds(run.rounds))
     _require_usable_folder(run, has_started)
     require_distinct_levels(run.parent, settings, folder.clients)  # `predict` would keep apart what sites have merged
     run.create()
 
-    progress = Progress(show, settings.total_rounds)
     with _sharing_accountant_cache(run):
         _print_launch_notes(folder, run, progress, has_started=has_started, is_charged=charge_ledgers)
 

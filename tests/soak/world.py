@@ -169,7 +169,7 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
             for variable, value in emulator.environment.items():
                 environment[variable] = value.replace(direct_url, proxies[name].url)
 
-        functions = Functions(placement, environment, folder / "functions", logs, router, TIMER)
+        functions = Functions(placement, environment, logs, router, TIMER)
         running.enter_context(functions.running(placement.settings()))
         hosts = {
             f"{party} {number}": process

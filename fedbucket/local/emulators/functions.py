@@ -38,7 +38,6 @@ class Functions:
 
     Args:
         environment: the variables that point the functions to the storage emulators.
-        folder: where the packages are unpacked.
         logs: the folder for the functions' logs.
         timer: seconds between two firings of each timer.
         site_timer: the same for the sites' timers, if it differs.
@@ -51,7 +50,6 @@ class Functions:
         self,
         placement: Placement,
         environment: Mapping[str, str],
-        folder: Path,
         logs: Path,
         router: Router,
         timer: float = _TIMER_SECONDS,
@@ -60,7 +58,6 @@ class Functions:
         self.processes: dict[str, list[Process]] = {}
         self._placement = placement
         self._environment = {**environment, **_ONE_THREAD}
-        self._folder = folder
         self._logs = logs
         self._router = router
         self._timer_seconds = timer
@@ -71,7 +68,7 @@ class Functions:
     @contextmanager
     def running(self, published: FederationSettings) -> Iterator[None]:
         """Run all functions within the context. The clients accept only the `published` settings."""
-        with ExitStack() as running:
+        with private_scratch() as self._folder, ExitStack() as running:  # the folder holds the unpacked packages
             with ThreadPoolExecutor(os.cpu_count()) as pool:
                 results = pool.map(lambda start_party: start_party(running), self._list_starters(published))
                 list(results)  # waits for all parties, and raises the first error

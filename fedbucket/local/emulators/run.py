@@ -7,7 +7,6 @@ from typing import Any, TextIO
 
 from fedbucket.aggregator import rounds
 from fedbucket.local.delivery import Chaos, Queue
-from fedbucket.local.doubtful_columns import with_column_warning
 from fedbucket.local.emulators import results
 from fedbucket.local.emulators.azure_tools import list_missing_tools, require_azure_tools
 from fedbucket.local.emulators.events.router import Router
@@ -20,7 +19,6 @@ from fedbucket.local.emulators.watch import BucketRecorder
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.pool import Pool
 from fedbucket.local.progress import Progress
-from fedbucket.local.results import write_results
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.origins import record_file_origin
 from fedbucket.protocol.errors import RunStopped
@@ -71,26 +69,22 @@ def run_emulated(
     with claim_folder(run, keep_earlier=False):
         # `published` is `folder` with the settings adapted to the emulated clouds, and `model` is global model 0.
         published, model = prepare_run(placement, run, init, progress.note)
-        started = time.time()
 
         def list_participants(round_: int) -> Sequence[str]:
             return participants(open_store(placement.parent_bucket), published.settings, round_)
 
         _, _, bucket_name = placement.parent_bucket.partition("://")
         recorder = BucketRecorder(bucket_name, progress, list_participants)
-        _run_to_end(placement, run, model, recorder, chaos)
-        progress.end()
         if init is not None:
             record_file_origin(run.parent, published.settings)
+        _run_to_end(placement, run, model, recorder, chaos)
+        progress.end()
 
-        extra_fields = {
-            "emulated": {"parent": parent, "clients": placement.places},
+        extra_fields: dict[str, Any] = {
             "last_upload_to_model_seconds": results.seconds_to_model(recorder.created, folder.settings.name),
         }
         extra_fields |= _compare_with_local(folder, run, model, progress)
-        with Pool(published, run) as pool:
-            results.write_rounds(published, run, pool, started)
-            return run, write_results(with_column_warning(published, run), run, pool, progress, extra_fields)
+        return run, results.score_run(published, run, progress, extra_fields)
 
 
 def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progress) -> Placement:
@@ -109,20 +103,21 @@ def _run_to_end(
 
     The router delivers the buckets' events to the functions, as Pub/Sub and Event Grid do in the real clouds.
     """
+    started_at = time.time()
     settings = placement.settings()
     faults = None if chaos is None else Chaos(chaos)
     with (
         Router(faults, dead_letters=run.dead_letters) as router,
         running_storage(placement, run, router, recorder.record_event) as emulators,
     ):
-        functions = Functions(placement, list_variables(emulators), run.path / "functions", run.logs, router)
+        functions = Functions(placement, list_variables(emulators), run.logs, router)
         with functions.running(settings):
             rounds.start(open_store(placement.parent_bucket), settings, model)
             if not recorder.wait_for(str(keys.Finished(settings.name)), _STALL_TIMEOUT):
                 raise RunStopped(
                     f"nothing was created for {_STALL_TIMEOUT:.0f} s; the functions' logs are in {run.logs}"
                 )
-        results.copy_buckets(placement, run)
+        results.copy_buckets(placement, run, started_at)
 
 
 def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, progress: Progress) -> dict[str, Any]:

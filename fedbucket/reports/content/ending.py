@@ -23,8 +23,9 @@ def ending(run: RunFacts) -> str:
         rounds = f"{closed} of {planned} rounds"
     else:
         rounds = count(closed, "round")
-    if run.local_state == "interrupted":
-        return f"Not finished: interrupted after {rounds}"
+    if run.local_state in {"interrupted", "unscored"}:
+        moment = ", before the final model was scored" if run.local_state == "unscored" else ""
+        return f"Not finished: interrupted after {rounds}{moment}"
     if run.local_state == "scoring":
         return "Not finished: the rounds are over, and the results are being computed"
     if run.finished is None:
@@ -60,6 +61,8 @@ def explain_no_answer(run: RunFacts) -> str:
     """Return the sentence that a report shows when it has no main result (its "answer") to state."""
     if run.local_state == "interrupted":
         return "The run ended before it had its results: `fedbucket run` resumes it."
+    if run.local_state == "unscored":
+        return "The training has finished: `fedbucket run` scores the model, and writes the full report."
     if run.hidden_rounds:
         return "Per-round results are not shown: the credentials that made this page cannot read rounds/."
     if not run.rounds:

@@ -28,7 +28,7 @@ from fedbucket.reports.content.lines import privacy_of
 PARENT_BUCKET = "parent bucket"
 """The `source` of a summary that was read from a bucket instead of a run's folder."""
 
-type LocalState = Literal["training", "scoring", "interrupted", "complete"]
+type LocalState = Literal["training", "scoring", "interrupted", "unscored", "complete"]
 """How far a local run without summary.json has come. After its last round, it scores its model and the baselines."""
 
 _NULL_AS_EMPTY = BeforeValidator(as_mapping)

@@ -190,6 +190,36 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     assert [path for path in scratch.rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.lengthy
+def test_run_scores_a_model_whose_scoring_was_interrupted(tmp_path, monkeypatch):
+    generator = np.random.default_rng(0)
+    table = table_of(PATIENTS)
+    files = [write_csv(tmp_path / name, table, patients(1500, generator)) for name in ("a.csv", "b.csv")]
+    run_successfully("new", tmp_path / "study", "--from", *files, "--rounds", 2)
+    settings = tmp_path / "study/federation.toml"
+    emulated = EmulatedRun(tmp_path / "run")
+
+    def press_ctrl_c(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("fedbucket.local.results.compare", press_ctrl_c)
+        assert run("emulate", settings, "--out", emulated.path, "--until-finished").exit_code == 130
+    assert list(emulated.path.rglob("*.py")) == []  # the functions were unpacked elsewhere
+    assert "the training has finished" in run("report", emulated.path).stderr
+    assert "holds an emulated run" in " ".join(
+        run("run", settings, "--out", emulated.path, "--rounds", 3).stderr.split()
+    )
+
+    objects = [info.key for info in emulated.parent.list("")]
+    run_successfully("run", settings, "--out", emulated.path)
+    assert [info.key for info in emulated.parent.list("")] == objects
+    assert json.loads(emulated.summary.read_text())["emulated"]["clients"] == {"a": "gcp", "b": "gcp"}
+    scored = json.loads(emulated.comparison.read_text())["federated"]["a"]["metrics"]["auc"]
+    assert scored == pytest.approx(score_as_deployed(read_folder(settings), emulated))
+    assert "finished" not in run("report", emulated.path).stderr
+
+
 def test_the_notices_of_a_study_are_shown_before_it_is_emulated(tmp_path):
     create(tmp_path, "--epsilon", 50)
     messages = []

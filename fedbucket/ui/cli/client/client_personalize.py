@@ -15,6 +15,7 @@ from fedbucket.files import private_scratch
 from fedbucket.learners.results.comparison import BEST_ALONE
 from fedbucket.learners.results.personalization import judge_personalization, tabulate_personalization
 from fedbucket.learners.results.scores import gains
+from fedbucket.local.emulators.run_folder import EmulatedRun
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.model_file import NOT_COVERED
@@ -150,10 +151,11 @@ def _find_holdout_key(folder: RunFolder, client: ClientSettings, settings: Feder
 
 
 def _is_emulated(folder: RunFolder) -> bool:
-    """Return whether a run used cloud emulators. If it has no summary yet, its folder `functions` shows that."""
+    """Return whether a run used cloud emulators. If it has no summary yet, its folder shows that."""
     if folder.summary.exists():
         return bool(read_recorded_run(str(folder.path)).fields.emulated)
-    return (folder.path / "functions").is_dir()
+    # Up to fedbucket 0.13, a run that was moved to earlier-N lost its mark, but kept its unpacked functions.
+    return EmulatedRun(folder.path).is_emulated or (folder.path / "functions").is_dir()
 
 
 def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[str, Any]:

@@ -34,7 +34,9 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
         elif out is None and not as_json:
             raise click.UsageError("for a bucket, name the page with --out FILE.html, or use --json")
         records = read_recorded_run(run, federation)
-        if not records.finished:
+        if records.fields.local_state == "unscored":
+            click.echo("the training has finished, but the page has no scores yet: `fedbucket run` adds them", err=True)
+        elif not records.finished:
             click.echo("the run has not finished: the page shows what its shared bucket holds so far", err=True)
         if as_json or out is None:  # `out` can still be None only with --json
             click.echo(json.dumps(_to_json(records), indent=2))

@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 _CLOUDS = {"gcp": "Google Cloud, under functions-framework", "azure": "Azure, under the Azure Functions runtime"}
 _MAX_NARRATED_ROUNDS = 5  # a study up to this length gets a line per event
 _MAX_LISTED_ROUNDS = 20  # a study up to this length gets a line per round
-_ADVICE_AFTER_CTRL_C = "the run's folder keeps what was uploaded. If the study was unfinished, it cannot resume"
+_ADVICE_AFTER_CTRL_C = (
+    "the run's folder keeps what was uploaded. An unfinished study cannot resume. If its model was being scored, "
+    "`fedbucket run` with the same FEDERATION and --out finishes that"
+)
 
 
 @click.command(name="emulate")

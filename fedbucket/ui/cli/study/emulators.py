@@ -11,6 +11,8 @@ from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.ui.cli.terminal import plain_errors
 
+_ADVICE_AFTER_CTRL_C = "an emulated run cannot resume. If its rounds were over, rerun without --emulators to score it"
+
 
 def run_on_emulators(
     federation: Path, parent: str, out: Path | None, init: Path | None, chaos: int | None, as_json: bool
@@ -21,7 +23,7 @@ def run_on_emulators(
         parent: the coordinator's cloud, "gcp" or "azure".
         chaos: the seed for injecting duplicate, late and reordered events; None injects none.
     """
-    with plain_errors(extra="emulators", after="an emulated run cannot resume"):
+    with plain_errors(extra="emulators", after=_ADVICE_AFTER_CTRL_C):
         from fedbucket.local.emulators.run import run_emulated  # imports the clouds' SDKs
         from fedbucket.local.progress import log_above_progress_line
 
