@@ -75,7 +75,7 @@ def prepare_clients(run, root, url):
     digest = sha256(run(root, "settings", DRAFT).encode())
     files = sorted((root / "study/clients").glob("*.toml"))
     for file in files:
-        state = f'state = "{(root / file.stem).as_uri()}"\n'
+        state = f'state = "{(root / file.stem).as_uri()}"\ntrial = true\n'
         file.write_text(f'{state}{file.read_text()}parent = "{url}"\nsettings_sha256 = "{digest}"\n')
         run(root, "privacy", "open", file)
     return files

@@ -158,21 +158,22 @@ def test_centring_on_the_local_mean_is_refused(clinic: Path, run_cli: RunCli) ->
     output = run_cli("run", "clinic/federation.toml")
     assert "removing one row from" in output
     assert "hospital-a.csv changes the values of other rows" in output
-    assert "Use constants that all sites agree on; nothing was charged" in output
+    assert "Use constants that all sites agree on" in output
+    assert "nothing was charged" in output
     assert not [path for path in Path("runs/clinic/private").rglob("*") if path.is_file()]
 
 
 @pytest.mark.lengthy
-def test_split_by_position_causes_a_warning(clinic: Path, run_cli: RunCli) -> None:
+def test_split_by_position_is_refused(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic)
     change(
         clinic / "task.py",
         "np.array([crc32(row.tobytes()) % VALIDATION == 0 for row in rows])",
         "np.arange(len(rows)) % 5 == 0",
     )
-    output = run_cli("run", "clinic/federation.toml", status=0)
+    output = run_cli("run", "clinic/federation.toml", status=1)
     assert "moves others into or out of training" in output
-    assert "Hold rows out by their content" in output
+    assert "hold rows out by their content" in output
 
 
 @pytest.mark.lengthy
