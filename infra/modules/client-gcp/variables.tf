@@ -20,7 +20,7 @@ variable "package" {
 variable "torch_index" {
   description = "Package index of PyTorch's CPU builds, for building the functions. The Linux builds on PyPI include several GB of CUDA."
   type        = string
-  default     = null
+  default     = "https://download.pytorch.org/whl/cpu"
 }
 
 variable "name" {

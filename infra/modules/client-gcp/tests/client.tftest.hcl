@@ -137,7 +137,15 @@ run "much_memory_leaves_fewer_instances_to_a_new_project" {
   }
 }
 
-run "torch_can_be_built_without_cuda" {
+run "torch_has_no_cuda_by_default" {
+  command = plan
+  assert {
+    condition     = module.functions.build_environment["PIP_EXTRA_INDEX_URL"] == "https://download.pytorch.org/whl/cpu"
+    error_message = "Expected the index of PyTorch's CPU builds."
+  }
+}
+
+run "torch_can_come_from_another_index" {
   command = plan
   variables {
     torch_index = "https://index.example/cpu"
