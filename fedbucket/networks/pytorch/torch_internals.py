@@ -100,15 +100,15 @@ def pretend_to_compile() -> AbstractContextManager[None]:
     """Return a context in which `torch.compiler.is_compiling()` is true, so that models avoid branching on values.
 
     torch has no public switch. Its private one holds for this thread alone, and also reaches a model that imported the
-    function by name. Older releases have one flag for all threads. The fallback replaces the public function, so a
+    function by name. Before 2.16, it is one flag for all threads. The fallback replaces the public function, so a
     model that imported it by name takes the slower general path for per-example gradients.
     """
     compiler = vars(torch.compiler)
+    if "_is_compiling_flag" in compiler:
+        return _replace_in_compiler("_is_compiling_flag", replacement=True)
     if "_compile_session_context" in compiler:
         session: AbstractContextManager[None] = compiler["_compile_session_context"]()
         return session
-    if "_is_compiling_flag" in compiler:
-        return _replace_in_compiler("_is_compiling_flag", replacement=True)
     thread = threading.get_ident()
     return _replace_in_compiler("is_compiling", lambda: threading.get_ident() == thread)
 

@@ -51,6 +51,7 @@ def test_pretending_to_compile_reaches_a_function_imported_by_name():
     assert not is_compiling()
 
 
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="an older torch has one flag for all threads")
 @pytest.mark.parametrize("has_private_switch", [True, False])
 def test_pretending_to_compile_holds_for_one_thread_and_one_block(has_private_switch, monkeypatch):
     if not has_private_switch:
