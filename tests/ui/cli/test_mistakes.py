@@ -132,7 +132,7 @@ def test_data_and_model_mismatch_fails_the_preflight(
 @pytest.mark.parametrize("dtype", ["double", "long"])
 def test_wrong_target_dtype_is_named(clinic: Path, run_cli: RunCli, dtype: str) -> None:
     change(clinic / "task.py", "FEATURES]).long()", f"FEATURES]).{dtype}()")
-    loss = "torch.nn.functional.huber_loss(output[:, 0], target)"
+    loss = "torch.nn.functional.binary_cross_entropy(output[:, 0].sigmoid(), target)"
     append(clinic / "task.py", f"\n\ndef loss(output, target):\n    return {loss}\n")
     output = run_cli("run", "clinic/federation.toml")
     dtype_name = {"double": "torch.float64", "long": "torch.int64"}[dtype]
