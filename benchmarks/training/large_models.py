@@ -104,7 +104,7 @@ def measure_site(folder: Path, millions: float, rounds: int, finished_weights: b
     make_bucket(bucket)
     client = study / "clients" / "north.toml"
     agreement = f'parent = "{bucket}"\nsettings_sha256 = "{read_federation(study / "federation.toml").sha256}"\n'
-    client.write_text(f'state = "{(folder / "state").as_uri()}"\n{client.read_text()}{agreement}')
+    client.write_text(f'trial = true\nstate = "{(folder / "state").as_uri()}"\n{client.read_text()}{agreement}')
     run_command("privacy", "open", client)
     run_command("start", study / "federation.toml", "--parent", bucket, "--yes")
 

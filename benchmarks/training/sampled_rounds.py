@@ -47,7 +47,7 @@ def start_study(file: Path, bucket: str) -> list[Connection]:
     for client in sorted(file.parent.glob("clients/*.toml")):
         state_url = client.with_suffix("").as_uri()
         # A top-level key must precede all TOML tables. The file's last table is its [[agreement]].
-        client.write_text(f'state = "{state_url}"\n{client.read_text()}{agreement_lines}')
+        client.write_text(f'trial = true\nstate = "{state_url}"\n{client.read_text()}{agreement_lines}')
         _run_command("privacy", "open", str(client))
         connections.append(fedbucket.connect(client, quiet=True))
     return connections

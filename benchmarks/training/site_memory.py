@@ -77,7 +77,7 @@ def _pin_study(folder: Path, parent: str, buckets_by_setting: dict[str, str]) ->
     file = folder / _STUDY / "clients" / f"{_SITE}.toml"
     own_buckets = "".join(f'{setting} = "{url}"\n' for setting, url in buckets_by_setting.items())
     agreement = f'[[agreement]]\nparent = "{parent}"\nsettings_sha256 = "{settings.sha256}"'
-    file.write_text(own_buckets + file.read_text().replace("[[agreement]]", agreement))
+    file.write_text("trial = true\n" + own_buckets + file.read_text().replace("[[agreement]]", agreement))
     if settings.uses_dp:
         run_command("privacy", "open", file)
     return file
