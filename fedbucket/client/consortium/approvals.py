@@ -169,7 +169,7 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
         problem = f"uses the mechanism {mechanism!r}" if settings.uses_dp else "has no differential privacy"
     elif accepted_mechanisms is not None and "none" not in accepted_mechanisms and shares_open_metrics(settings):
         problem = 'sends metrics without noise (metrics.share = "open")'
-    if problem is not None:
+    if accepted_mechanisms is not None and problem is not None:
         raise ConsentRefused(
             f"{settings.name} {problem}, and {member.id} accepts only {list(accepted_mechanisms)} (`mechanisms` in "
             "[[consortium]] of client.toml). Nothing was sent: decline the study with the code `privacy`, or change "
