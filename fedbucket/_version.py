@@ -1,3 +1,3 @@
 """The version. This module imports nothing, so that every package may import it."""
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"

@@ -110,7 +110,7 @@ def test_start_names_outdated_parties_and_publishes_nothing(tmp_path):
         parties.poll("lyon")  # and then the coordinator
     before = list(parties.store.list(""))
     refusal = parties.parent("start federation.toml --purpose why --yes", status=1)
-    assert "needs fedbucket 0.13.0" in refusal
+    assert "needs fedbucket 0.14.0" in refusal
     assert "lyon (0.11.0) and the coordinator (0.11.0) must upgrade" in refusal
     assert [info.key for info in parties.store.list("")] == [info.key for info in before]
 

@@ -102,7 +102,7 @@ def test_defaults_mask_from_three_sites_and_state_no_epsilon(tmp_path, capsys, s
     assert (settings.secure_aggregation is not None) == (sites == 3)
     assert ("exact update" in str(list_study_notices(settings))) == (sites == 2)
     assert not list_setting_notices(settings)
-    assert required_version(settings) == "0.13.0"
+    assert required_version(settings) == fedbucket.__version__
     assert "ε" not in capsys.readouterr().err
 
 
