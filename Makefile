@@ -96,7 +96,7 @@ test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, em
 
 test-gpu: $(VENV)/dev  ## compare the results on this machine's GPU (CUDA or Apple's) with the CPU's
 	$(BIN)/python -m torch.utils.collect_env
-	$(BIN)/python -m pytest tests/devices/public_calls.py tests/devices/placement.py
+	$(BIN)/python -m pytest tests/devices/kernels.py tests/devices/public_calls.py tests/devices/placement.py
 
 # `make test-all` installs the other roles, the sdist and a git URL, and runs the image's steps and the tutorial.
 installation: $(VENV)/dev  ## install the wheel alone, with `tables`, and with the README's extras

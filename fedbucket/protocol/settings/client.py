@@ -142,7 +142,7 @@ class ClientSettings(Document):
     micro_batch: Count | None = None
     """How many examples' gradients are in memory at a time. It does not change the results.
 
-    None selects 64, or up to 1024 for a small model of linear layers.
+    None selects 64, or up to 1024 for a small model of linear layers. On a GPU, it follows from the total memory.
     """
     torchrun: Torchrun | None = Field(None, exclude_if=absent_unless_used)
     min_rows: Count | None = Field(None, exclude_if=absent_unless_used)
