@@ -157,8 +157,8 @@ def level_key(cell: str) -> str:
 
 
 def exact_identifier_key(cell: str) -> str:
-    """Return the key of an identifier with `exact_codes`. Unlike `level_key`, it keeps every digit and mark."""
-    return fold_text(cell) if level_key(cell) else ""
+    """Return the key of an identifier with `exact_codes`. Unlike `level_key`, it keeps digits, marks and case."""
+    return tidy_text(unicodedata.normalize("NFKC", cell)) if level_key(cell) else ""
 
 
 def code_key(cell: str) -> str:

@@ -30,7 +30,10 @@ def write(folder, identifiers, **declared):
     return Source.of(folder / "visits.csv", FileFormat(**declared))
 
 
-@pytest.mark.parametrize("pair", [("1.1", "1.10"), ("1.50", "1.500"), ("2", "2,000"), ("3.5", "3,5"), ("7", "7.00")])
+@pytest.mark.parametrize(
+    "pair",
+    [("1.1", "1.10"), ("1.50", "1.500"), ("2", "2,000"), ("3.5", "3,5"), ("7", "7.00"), ("aB1", "Ab1"), ("p-1", "P-1")],
+)
 def test_two_identifiers_of_one_key_are_named(tmp_path, pair):
     fitness = assess(write(tmp_path, [pair[0], *range(100, 140), pair[1]]), TABLE)
     (flaw,) = fitness.linked_rows
@@ -38,7 +41,9 @@ def test_two_identifiers_of_one_key_are_named(tmp_path, pair):
     assert flaw in fitness.with_flaws_as_problems().problems
 
 
-@pytest.mark.parametrize("identifiers", [["7", "7.0", "8"], ["7.00", "7.00", "70.00"], ["a1", "A1 "], ["1.10", "1.2"]])
+@pytest.mark.parametrize(
+    "identifiers", [["7", "7.0", "8"], ["7.00", "7.00", "70.00"], ["A1", "A1 ", "b2"], ["1.10", "1.2"]]
+)
 def test_spellings_of_one_person_are_no_flaw(tmp_path, identifiers):
     assert assess(write(tmp_path, identifiers), TABLE).flaws == []
 
@@ -52,6 +57,10 @@ def test_exact_identifiers_stay_apart(tmp_path):
     split = read_split(source, TABLE, per_person=True, holdout_key=b"key", own_person="patient")
     assert {*split.training.weights, *split.held_out.weights} == {1}
     assert len({*split.training.own_persons, *split.held_out.own_persons}) == 1300
+
+
+def test_exact_identifiers_keep_their_case(tmp_path):
+    assert assess(write(tmp_path, ["aB", "Ab", "AB", " AB"], columns=EXACT), TABLE).checked.persons == 3
 
 
 def test_a_study_with_an_earlier_reading_keeps_its_persons(tmp_path):
