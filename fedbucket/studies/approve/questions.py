@@ -50,8 +50,9 @@ def list_questions(review: Review) -> list[Question]:
         # This is no refusal, which the coordinator would see, and which one row could decide.
         findings = " ".join(full_stop(escape_invisible(flaw)) for flaw in review.checks.linked_rows)
         text = (
-            f"{findings} One row would then affect others, which distorts the result and breaks any ε. Repair the "
-            "file and approve again, but do not decline because of it. Or is the file right as it is read?"
+            f"{findings} Unless that finding is mistaken, one row affects others, which distorts the result and breaks "
+            "any ε. Repair the file and approve again, but do not decline because of it. Do you confirm instead that "
+            "every row is a real record, and that the persons are read correctly?"
         )
         questions.append(Question("real-rows", text))
     rounds = review.affordable_rounds  # None unless the budget is too small for all rounds

@@ -78,8 +78,11 @@ def check_row_independence(task: Task, source: str) -> str | None:
     notice = _describe(task, source, effect)
     if notice is not None:
         where = f"{task.path}: " if effect == "split" else ""
-        refusal = f"{where}{notice} The site stops, and nothing was charged for this round"
-        raise UnsupportedModel("\n".join([refusal, *notice.snippet_lines]))
+        consequence = (
+            "The site sends no update, and nothing was charged for this round. If the study has started, its ε does "
+            "not hold for earlier rounds: ask the coordinator to stop it, and to start a new one with the repaired task"
+        )
+        raise UnsupportedModel("\n".join([f"{where}{notice}", *notice.snippet_lines, consequence]))
     if effect == "several":
         return f"one row of {source} gives several training examples, so ε holds per example, and not for the row"
     return None
