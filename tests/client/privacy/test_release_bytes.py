@@ -126,7 +126,7 @@ def test_release_and_upload_have_the_recorded_bytes(tmp_path, monkeypatch, case)
     call, method, masking = case.split("-")
     monkeypatch.setenv(sitecustomize.STREAM, "recorded")
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    monkeypatch.setattr(threads, "SPAN_ELEMENTS", threads.SPAN_ELEMENTS // 16)  # the weight fills several spans
+    monkeypatch.setattr(threads, "SPAN_ELEMENTS", 2**15)  # the weight fills several spans
     write_study(tmp_path / "loop", method, is_masked=masking == "masked")
     federation = Federation(tmp_path)
     connection = federation.connect()
