@@ -112,6 +112,7 @@ def compare(draw: Random, layer: str, device: str) -> RowEffect:
 
 def compare_cancelling(draw: Random, device: str) -> RowEffect:
     """Measure the largest effect of removing one row from a wide layer whose terms cancel."""
+    torch.set_num_threads(draw.choice((1, 2)))
     cases = [draw_cancelling_case(draw, device) for _ in range(CANCELLING_CASES)]
     movement = max(case.measure_movement() for case in cases)
     with without_allowance():

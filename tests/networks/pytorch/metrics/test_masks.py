@@ -25,6 +25,7 @@ from fedbucket.reports.content import facts
 from fedbucket.reports.content.baselines import present_comparison
 from tests.support.checkout import ROOT
 from tests.support.federations.connected import Federation, poll
+from tests.support.neural.monai_import import import_monai
 from tests.support.neural.scans import build_threshold, dice, draw_scans, make_scoring_task, stack
 
 SCANS = [(image, mask[0].long()) for image, mask in draw_scans([(8, 8)] * 12)]
@@ -144,6 +145,7 @@ def test_a_script_shares_and_evaluates_masks(tmp_path, caplog):
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore")  # MONAI's own, and those about a model that has hardly been trained
 def test_the_guides_example_agrees_with_monai():
+    import_monai()
     from monai.metrics import DiceMetric
 
     guide = (ROOT / "docs/how-to/own-training-loop.md").read_text(encoding="utf-8")
@@ -164,6 +166,7 @@ def test_the_guides_example_agrees_with_monai():
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore")  # MONAI's own
 def test_dice_with_healthy_scans_is_exact_if_it_skips_none():
+    import_monai()
     from monai.metrics import DiceMetric, compute_dice
 
     def metrics(output, masks):

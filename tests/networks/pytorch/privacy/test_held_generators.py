@@ -24,6 +24,7 @@ from fedbucket.networks.pytorch.task import task_of
 from fedbucket.protocol.settings import ClientSettings
 from tests.support.data.tables import PRIVACY
 from tests.support.federations.connected import Federation, poll
+from tests.support.neural.monai_import import import_monai
 from tests.support.settings import federation_settings
 
 GLOBAL = np.random.default_rng(0)
@@ -149,7 +150,7 @@ def test_a_noised_accuracy_draws_secretly():
 
 @pytest.mark.lengthy
 def test_monais_transforms_are_found():
-    transforms = pytest.importorskip("monai.transforms")
+    transforms = import_monai().transforms
     flip = transforms.RandFlipd("image").set_random_state(0)
     generators = find_generators(transforms.Compose([transforms.OneOf([flip])]))
     assert flip.R in generators
