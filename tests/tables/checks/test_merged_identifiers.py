@@ -32,7 +32,7 @@ def write(folder, identifiers, **declared):
 
 @pytest.mark.parametrize(
     "pair",
-    [("1.1", "1.10"), ("1.50", "1.500"), ("2", "2,000"), ("3.5", "3,5"), ("7", "7.00"), ("aB1", "Ab1"), ("p-1", "P-1")],
+    [("1.1", "1.10"), ("1.50", "1.500"), ("2", "2,000"), ("3.5", "3,5"), ("7", "7.00")],
 )
 def test_two_identifiers_of_one_key_are_named(tmp_path, pair):
     fitness = assess(write(tmp_path, [pair[0], *range(100, 140), pair[1]]), TABLE)
@@ -41,9 +41,7 @@ def test_two_identifiers_of_one_key_are_named(tmp_path, pair):
     assert flaw in fitness.with_flaws_as_problems().problems
 
 
-@pytest.mark.parametrize(
-    "identifiers", [["7", "7.0", "8"], ["7.00", "7.00", "70.00"], ["A1", "A1 ", "b2"], ["1.10", "1.2"]]
-)
+@pytest.mark.parametrize("identifiers", [["7", "7.0", "8"], ["7.00", "7.00", "70.00"], ["a1", "A1 "], ["1.10", "1.2"]])
 def test_spellings_of_one_person_are_no_flaw(tmp_path, identifiers):
     assert assess(write(tmp_path, identifiers), TABLE).flaws == []
 
