@@ -124,7 +124,7 @@ def measure_sum(model: nn.Module, x: Tensor, y: Tensor, device: str) -> Figures:
 
 
 def open_rounds(model: nn.Module, examples: int, device: str, **options: Any) -> Iterator[Any]:
-    """Yield the rounds of the first of three sites. In place of a coordinator, this publishes model 0 every time."""
+    """Yield the rounds of the first of three sites. There is no coordinator: every round gets model 0."""
     with tempfile.TemporaryDirectory() as folder:
         study = Path(folder, _STUDY)
         bucket = Path(folder, "bucket").as_uri()
