@@ -120,7 +120,7 @@ def test_distribution_checks_stay_off_if_they_were_off():
     with torch_internals.skip_distribution_checks():
         with torch_internals.skip_distribution_checks():
             pass
-        Normal(0.0, -1.0)  # the negative scale is not noticed
+        assert Normal(0.0, -1.0).scale == -1  # the negative scale is not noticed
 
 
 def test_compiled_model_runs_eagerly_and_is_compiled_again_when_forgotten():
@@ -187,7 +187,7 @@ def test_renamed_tensor_registries_are_still_found():
 def test_distribution_checks_are_restored_without_the_private_flag(monkeypatch):
     monkeypatch.delattr(Distribution, "_validate_args")
     with torch_internals.skip_distribution_checks():
-        Normal(0.0, -1.0)  # the negative scale is not noticed
+        assert Normal(0.0, -1.0).scale == -1  # the negative scale is not noticed
     with pytest.raises(ValueError, match="scale"):
         Normal(0.0, -1.0)
 
