@@ -13,13 +13,21 @@ from typing import Annotated, Any
 from numpy.typing import NDArray
 from pydantic import Field
 
-from fedbucket.protocol.documents import Message
-from fedbucket.protocol.scales import ScaleSearch, StandardizeTensors, Status, list_scaling_layers
+from fedbucket.protocol.scales import (
+    LIMIT,
+    ScaleSearch,
+    StandardizeTensors,
+    Status,
+    VersionedQuery,
+    list_scaling_layers,
+)
 from fedbucket.protocol.weights.layout import Layout
 
 INPUT_SCALING = "input_scaling"  # scales its parent's input
+PADDED_SCALING = "padded_scaling"  # also scales the zeros with which its parent, a convolution, pads that input
 TARGET_SCALING = "target_scaling"  # turns its parent's output z into centre + scale·z
 BATCH_SCALING = "batch_scaling"  # replaces its parent, a batch normalisation of raw inputs, so it is always used
+INPUT_KINDS = (INPUT_SCALING, PADDED_SCALING)
 ADDED_SCALING_VERSION = "0.13.0"  # the first fedbucket that reads such a model
 
 LARGE_VALUE = 5.0
@@ -44,7 +52,7 @@ class Size(IntEnum):
     HUGE = 3  # or an input is missing
 
 
-class FirstLook(Message):
+class FirstLook(VersionedQuery):
     """A round that counts the examples in each `Size` class, for each of these added layers."""
 
     layers: Annotated[tuple[str, ...], Field(min_length=1)]
@@ -53,6 +61,11 @@ class FirstLook(Message):
     def size(self) -> int:
         """The number of this round's statistics."""
         return len(self.layers) * len(Size)
+
+    @property
+    def large_value(self) -> float:
+        """The size above which a value is `Size.LARGE`. Scaled inputs reach `LIMIT` too."""
+        return LARGE_VALUE if self.version == 1 else LIMIT
 
     def describe_mismatch(self, model: Layout) -> str | None:
         """Describe why this round does not suit the model's tensors; None if it does."""
@@ -97,13 +110,13 @@ def split_layer(layer: str) -> tuple[str, str]:
 
 def list_added_layers(names: Collection[str], *kinds: str) -> list[str]:
     """Return the added layers among these names of tensors: all of them, or those of the given kinds."""
-    kinds = kinds or (INPUT_SCALING, TARGET_SCALING, BATCH_SCALING)
+    kinds = kinds or (*INPUT_KINDS, TARGET_SCALING, BATCH_SCALING)
     return [layer for layer in list_scaling_layers(names) if split_layer(layer)[1] in kinds]
 
 
 def list_optional_layers(names: Collection[str]) -> list[str]:
     """Return the added layers without which the model is still the user's."""
-    return list_added_layers(names, INPUT_SCALING, TARGET_SCALING)
+    return list_added_layers(names, *INPUT_KINDS, TARGET_SCALING)
 
 
 def list_input_layers(names: Collection[str]) -> list[str]:

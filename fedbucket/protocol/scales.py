@@ -8,7 +8,7 @@ its mean. The knots cover all usual magnitudes, so no public range is needed.
 import math
 from collections.abc import Collection, Sequence
 from enum import IntEnum
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import numpy as np
 from pydantic import Field
@@ -83,6 +83,16 @@ def count_columns(model: Layout, layer: str) -> int:
     return model.tensors[StandardizeTensors.of(layer).centre].count
 
 
+class VersionedQuery(Message):
+    """A question of the phase "scales". A study keeps the version of its model 0.
+
+    Attributes:
+        version: with 2, inputs within `LIMIT` are left alone, and alike columns get one scale.
+    """
+
+    version: Literal[1, 2] = Field(default=1, exclude_if=lambda version: version == 1)
+
+
 class Column(Message):
     """The current estimate for one column. Sites use only its index and centre.
 
@@ -96,7 +106,7 @@ class Column(Message):
     status: Status = Status.UNKNOWN
 
 
-class ScaleSearch(Message):
+class ScaleSearch(VersionedQuery):
     """The state of the search for a layer's centres and scales.
 
     Attributes:

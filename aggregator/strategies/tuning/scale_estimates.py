@@ -35,6 +35,9 @@ _BLURRED_NOISE_SD = 0.025  # with more noise, a tenth of a column can hide
 _HIDDEN_TAIL_FACTOR = 1.3  # with that much noise, the visible windows lack the tails
 _MIN_SHARING_COLUMNS = 8
 _MAX_ONES = 0.25  # relative to their other values; columns with more are indicators, and share no scale
+_ALIKE_FACTOR = 3  # noise alone often makes a scale wrong by a factor of 2
+_MIN_ALIKE_COLUMNS = 16
+_MAX_UNSEEN_SCALE = 10  # a larger one would bury a rare indicator that the noise has hidden
 
 
 class Estimate(NamedTuple):
@@ -79,6 +82,24 @@ def estimate_shared_scale(histograms: Sequence[Values], noise_sd: float) -> Colu
     if visible_share == 0 or shares[ONE_BIN] > _MAX_ONES * visible_share:
         return None
     return estimate_column(Column(index=0), shares, pooled_noise_sd).column
+
+
+def equalise_scales(scales: Values, statuses: Values) -> tuple[Values, Values]:
+    """Return a layer's scales and statuses, with one scale for its alike columns if most are so, as pixels are.
+
+    Their differences are then mostly noise, and a scale that is too small blows its column up.
+    """
+    is_fitted = statuses == Status.FITTED
+    if not is_fitted.any():
+        return scales, statuses
+    typical = np.median(scales[is_fitted])
+    is_not_larger = scales < typical * _ALIKE_FACTOR
+    is_alike = is_fitted & is_not_larger & (scales > typical / _ALIKE_FACTOR)
+    if is_alike.sum() < max(_MIN_ALIKE_COLUMNS, len(scales) / 2):
+        return scales, statuses
+    if typical <= _MAX_UNSEEN_SCALE:
+        is_alike |= np.isin(statuses, (Status.UNKNOWN, Status.SHARED)) & is_not_larger
+    return np.where(is_alike, typical, scales), np.where(is_alike, Status.FITTED, statuses)
 
 
 def _judge_empty_knots(column: Column, shares: Values, noise_sd: float) -> Estimate:

@@ -15,10 +15,15 @@ from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.mean import STRIPE_ELEMENTS
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer
 from fedbucket.aggregator.strategies.stripes import Rule, Values, Workspace, locate_pieces
-from fedbucket.aggregator.strategies.tuning.scale_estimates import Estimate, estimate_column, estimate_shared_scale
+from fedbucket.aggregator.strategies.tuning.scale_estimates import (
+    Estimate,
+    equalise_scales,
+    estimate_column,
+    estimate_shared_scale,
+)
 from fedbucket.aggregator.strategies.tuning.statistics import compute_mean_noise_sd, read_mean_statistics
 from fedbucket.protocol.added_scaling import (
-    INPUT_SCALING,
+    INPUT_KINDS,
     FirstLook,
     ScaleQuery,
     Size,
@@ -70,10 +75,14 @@ def plan_scale_round(inputs: Inputs, query: ScaleQuery, idle_optimizer: Optimize
     elif isinstance(result := advance_search(query, statistics, noise_sd), ScaleSearch):
         search = result
     else:
-        buffers |= _fill_buffers(inputs.model, buffers, query.layers, result)
+        buffers |= _fill_buffers(
+            inputs.model, buffers, query.layers, result, equalises=query.version > 1 and noise_sd > 0
+        )
         buffers |= _reopen_inputs(buffers, query, result)
     search = search or start_next_search(buffers, noise_sd, count_training_rounds(inputs.settings))
-    metadata = {SCALES: search.model_dump_json()} if search else {SCALES: "", PHASE: ""}
+    metadata = {SCALES: "", PHASE: ""}
+    if search is not None:
+        metadata = {SCALES: search.model_copy(update={"version": query.version}).model_dump_json()}
     step = idle_optimizer.step if idle_optimizer else None  # it passes on the new values of buffers
     rule = Rule(partial(_replace_buffers, inputs.model, buffers), STRIPE_ELEMENTS, step)
     return AggregationPlan(rule, optimizer=idle_optimizer, metadata=metadata, takes_step=False)
@@ -127,7 +136,7 @@ def _reopen_inputs(buffers: Mapping[str, Values], search: ScaleSearch, columns: 
     """
     if not is_for_targets(search.layer) or median(column.scale or 1.0 for column in columns) > _SMALL_SPREAD:
         return {}
-    names = [StandardizeTensors.of(layer).status for layer in list_added_layers(buffers, INPUT_SCALING)]
+    names = [StandardizeTensors.of(layer).status for layer in list_added_layers(buffers, *INPUT_KINDS)]
     unused = [name for name in names if (buffers[name] == Status.UNUSED).all()]
     if sum(len(buffers[name]) for name in unused) > _MAX_REOPENED_COLUMNS:
         return {}
@@ -135,17 +144,26 @@ def _reopen_inputs(buffers: Mapping[str, Values], search: ScaleSearch, columns: 
 
 
 def _fill_buffers(
-    model: WeightFile, buffers: Mapping[str, Values], layers: Sequence[str], columns: Sequence[Column]
+    model: WeightFile,
+    buffers: Mapping[str, Values],
+    layers: Sequence[str],
+    columns: Sequence[Column],
+    *,
+    equalises: bool,
 ) -> dict[str, Values]:
     """Return the layers' tensors with the results of their search."""
     by_index = {column.index: column for column in columns}
     filled: dict[str, Values] = {}
     first_index = 0
-    for names in map(StandardizeTensors.of, layers):
+    for layer in layers:
+        names = StandardizeTensors.of(layer)
         values = np.stack([buffers[name] for name in names], axis=1)
         for number in range(len(values)):
             if column := by_index.get(first_index + number):
                 values[number] = column.centre, column.scale, column.status
+        if equalises and not is_for_targets(layer):
+            searched = [number for number in range(len(values)) if first_index + number in by_index]
+            values[searched, 1], values[searched, 2] = equalise_scales(values[searched, 1], values[searched, 2])
         largest = layout.LARGEST[model.layout.tensors[names.centre].dtype]
         filled |= dict(zip(names, values.clip(-largest, largest).T, strict=True))
         first_index += len(values)

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.protocol.added_scaling import HUGE_VALUE, LARGE_VALUE, TINY_VALUE, FirstLook, Size, is_for_targets
+from fedbucket.protocol.added_scaling import HUGE_VALUE, TINY_VALUE, FirstLook, Size, is_for_targets
 from fedbucket.protocol.centres import INDICATOR_WEIGHT, OFFSET_WEIGHT, Centres
 from fedbucket.protocol.scales import BINS, KNOTS, MISSING_BIN, ONE_BIN, ZERO_BIN, ScaleSearch
 
@@ -100,7 +100,7 @@ def classify_sizes(look: FirstLook, parts: Sequence[Values]) -> Values:
         is_tiny = (magnitudes > 0) & (magnitudes < TINY_VALUE / max(1, magnitudes.shape[1]))
         sizes = np.full(len(part), Size.USUAL)
         sizes[is_tiny.any(axis=1)] = Size.TINY
-        sizes[(magnitudes > LARGE_VALUE).any(axis=1)] = Size.LARGE
+        sizes[(magnitudes > look.large_value).any(axis=1)] = Size.LARGE
         sizes[(magnitudes > HUGE_VALUE).any(axis=1)] = Size.HUGE
         has_values = ~is_missing.all(axis=1, keepdims=True)
         classes.append(np.eye(len(Size))[sizes] * has_values)

@@ -35,7 +35,7 @@ def fit_exact_scales(task: Task, module: Module, dataset: Dataset[Any], device: 
         if not isinstance(layer, ColumnScales) or not layer.needs_fitting():
             continue
         if name in optional:
-            shares = average_statistics(task, module, dataset, FirstLook(layers=(name,)), device)
+            shares = average_statistics(task, module, dataset, FirstLook(layers=(name,), version=2), device)
             if not is_needed(name, layer.features, shares, noise_sd=0.0):
                 remove_layer(module, name)
                 continue

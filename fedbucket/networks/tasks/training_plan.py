@@ -79,6 +79,7 @@ def add_training_plan(settings: FederationSettings, weights: Weights, metadata: 
         planned |= mark_own_training(settings)
     search = plan_scale_search(settings, weights)
     if search is not None:
+        search = search.model_copy(update={"version": 2 if settings.has_growing_rates else 1})
         planned |= {PHASE: "scales", SCALES: search.model_dump_json()}
     if chooses_local_rates(settings):
         planned[RATES] = choose_local_rates(settings, select_trained(settings, weights, metadata)).model_dump_json()

@@ -6,7 +6,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol import keys
-from fedbucket.protocol.added_scaling import BATCH_SCALING, list_added_layers, split_layer
+from fedbucket.protocol.added_scaling import (
+    BATCH_SCALING,
+    INPUT_SCALING,
+    PADDED_SCALING,
+    list_added_layers,
+    split_layer,
+)
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.public import BASE
 from fedbucket.protocol.settings import FederationSettings
@@ -29,6 +35,11 @@ def strip_scaling(first: bytes, second: bytes) -> tuple[Weights, Weights]:
     return strip(first_weights), strip(second_weights)
 
 
+def _load_without_padding(model: bytes) -> Weights:
+    """Return the weights under the names of 0.13.0, whose scaling left a convolution's padding alone."""
+    return {name.replace(PADDED_SCALING, INPUT_SCALING): array for name, array in layout.load(model).items()}
+
+
 def keep_stored_model(store: Store, settings: FederationSettings, model: bytes) -> bytes:
     """Return the study's stored model 0 if its weights are those of `model`, perhaps without the added scaling."""
     if settings.uses_sums:
@@ -40,8 +51,7 @@ def keep_stored_model(store: Store, settings: FederationSettings, model: bytes) 
         return model
     stored_layout = layout.layout_of(stored)
     if list_added_layers(stored_layout.tensors):
-        weights = layout.load(model)
-        stored_weights = layout.load(stored)
+        weights, stored_weights = map(_load_without_padding, (model, stored))
     else:
         weights, stored_weights = strip_scaling(model, stored)
     has_same_base = stored_layout.metadata.get(BASE) == layout.layout_of(model).metadata.get(BASE)

@@ -1,7 +1,7 @@
 """Add scaling layers to a module, and make a module follow those that a weight file records.
 
 Each is a child of the model or of one of its layers, its *host*, and acts through a hook. So the model keeps its class,
-its code and the names of its weights. `protocol.added_scaling` has the three kinds.
+its code and the names of its weights. `protocol.added_scaling` has the kinds.
 """
 
 from collections.abc import Mapping
@@ -10,12 +10,14 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.nn import functional
 from torch.nn.utils.rnn import PackedSequence
 
 from fedbucket.networks.pytorch.standardize import ColumnScales
 from fedbucket.protocol.added_scaling import (
     BATCH_SCALING,
     INPUT_SCALING,
+    PADDED_SCALING,
     TARGET_SCALING,
     list_added_layers,
     split_layer,
@@ -24,6 +26,7 @@ from fedbucket.protocol.centres import name_tensor
 from fedbucket.protocol.scales import MAX_COLUMNS, StandardizeTensors
 
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+_MAX_PADDING = 20  # in scales; a farther value would fill each clipped gradient
 _BATCH_NORM_TENSORS = ("weight", "bias", "running_mean", "running_var", "num_batches_tracked")
 
 
@@ -39,6 +42,32 @@ class AddedScaling(ColumnScales):
 
 class InputScaling(AddedScaling):
     """Centres and scales its host's input, limits the result to ±6, and reads NaN as the centre."""
+
+
+class PaddedScaling(InputScaling):
+    """Scales a convolution's input, and pads it in its host's place with the scaled zero, so that the scaling folds.
+
+    A channel whose values lie very far from 0 is padded with its centre instead, and does not fold.
+
+    Attributes:
+        own_padding: the host's padding, which it gets back if the layer is removed.
+        widths: the same padding, as `functional.pad` takes it.
+    """
+
+    def __init__(self, host: Any) -> None:
+        super().__init__(host.in_channels, _find_column_axis(host))
+        self.own_padding = host.padding
+        self.widths = _list_padding_widths(host)
+
+    def pads_with_zero(self) -> Tensor:
+        """Return whether each channel is padded as the user's own layer pads it."""
+        return self.centre.abs() <= _MAX_PADDING * self.scale
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        scaled = super().forward(inputs)
+        value = torch.where(self.pads_with_zero(), -self.centre / self.scale, 0.0)
+        value = value.reshape(-1, *[1] * (-1 - self.dim))
+        return functional.pad(scaled - value, self.widths) + value
 
 
 class TargetScaling(AddedScaling):
@@ -67,13 +96,28 @@ def count_scaled_columns(host: Any, kind: str) -> int:
         columns = host.num_features
     elif kind == INPUT_SCALING and type(host) is nn.Linear:
         columns = host.in_features
-    elif kind == INPUT_SCALING and type(host) in _CONVOLUTIONS:
+    elif kind in (INPUT_SCALING, PADDED_SCALING) and type(host) in _CONVOLUTIONS:
         columns = host.in_channels
     elif kind == INPUT_SCALING and type(host) in (nn.LSTM, nn.GRU, nn.RNN):
         columns = host.input_size
     elif kind == INPUT_SCALING and type(host) is nn.LayerNorm and len(host.normalized_shape) == 1:
         (columns,) = host.normalized_shape
     return columns if columns <= MAX_COLUMNS else 0
+
+
+def pads_with_zeros(host: Any) -> bool:
+    """Return whether a layer is a convolution that pads its input with zeros."""
+    return isinstance(host, _CONVOLUTIONS) and host.padding_mode == "zeros" and any(_list_padding_widths(host))
+
+
+def _list_padding_widths(host: Any) -> list[int]:
+    """Return the padding before and after each axis of a convolution's input, from the last axis on."""
+    if isinstance(host.padding, str):
+        spans = zip(host.dilation, host.kernel_size, strict=True)
+        totals = [dilation * (size - 1) if host.padding == "same" else 0 for dilation, size in spans]
+    else:
+        totals = [2 * width for width in host.padding]
+    return [width for total in reversed(totals) for width in (total // 2, total - total // 2)]
 
 
 def can_scale_whole_output(model: nn.Module) -> bool:
@@ -88,6 +132,10 @@ def add_layer(host: Any, kind: str, columns: int) -> None:
     if kind == TARGET_SCALING:
         layer = TargetScaling(columns, dim=-1)
         layer.hook = host.register_forward_hook(_scale_output)
+    elif kind == PADDED_SCALING:
+        layer = PaddedScaling(host)
+        layer.hook = host.register_forward_pre_hook(_scale_and_pad_input, with_kwargs=True)
+        host.padding = (0,) * len(host.kernel_size)
     else:
         layer = InputScaling(columns, _find_column_axis(host))
         layer.hook = host.register_forward_pre_hook(_scale_input)
@@ -123,9 +171,13 @@ def shares_weights(model: nn.Module, layer: nn.Module) -> bool:
 
 def remove_layer(model: nn.Module, name: str) -> None:
     """Remove an added layer that has not replaced its host."""
-    host, kind = split_layer(name)
-    find_added_layers(model)[name].hook.remove()
-    delattr(model.get_submodule(host), kind)
+    host_name, kind = split_layer(name)
+    host: Any = model.get_submodule(host_name)
+    layer = find_added_layers(model)[name]
+    layer.hook.remove()
+    if isinstance(layer, PaddedScaling):
+        host.padding = layer.own_padding
+    delattr(host, kind)
 
 
 def apply_recorded_scaling(model: nn.Module, arrays: Mapping[str, NDArray[Any]]) -> None:
@@ -175,6 +227,10 @@ def _find_column_axis(host: Any) -> int:
 def _scale_input(host: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
     layer = next(child for child in host.children() if isinstance(child, InputScaling))
     return *(_scale_if_suitable(layer, inputs) for inputs in args[:1]), *args[1:]
+
+
+def _scale_and_pad_input(host: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, Any]:
+    return _scale_input(host, (*args, *kwargs.values())), {}  # a call by keyword must not lose its padding
 
 
 def _scale_if_suitable(layer: InputScaling, inputs: Any) -> Any:

@@ -10,12 +10,13 @@ from fedbucket.networks.pytorch.scaling.layers import (
     can_scale_whole_output,
     count_scaled_columns,
     find_added_layers,
+    pads_with_zeros,
 )
 from fedbucket.networks.pytorch.scaling.untrained import is_untrained
 from fedbucket.networks.pytorch.standardize import find_standardize
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.tasks.training_plan import can_add_scaling
-from fedbucket.protocol.added_scaling import BATCH_SCALING, INPUT_SCALING, TARGET_SCALING
+from fedbucket.protocol.added_scaling import BATCH_SCALING, INPUT_SCALING, PADDED_SCALING, TARGET_SCALING
 from fedbucket.protocol.scales import MAX_COLUMNS
 from fedbucket.protocol.settings import FederationSettings
 
@@ -57,4 +58,4 @@ def _add_to_hosts(hosts: list[nn.Module], settings: FederationSettings) -> None:
         return
     for (host, kind), count in columns.items():
         if count:
-            add_layer(host, kind, count)
+            add_layer(host, PADDED_SCALING if pads_with_zeros(host) else kind, count)

@@ -5,14 +5,21 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedbucket.networks.pytorch.scaling.layers import InputScaling, find_added_layers, list_names, shares_weights
+from fedbucket.networks.pytorch.scaling.layers import (
+    InputScaling,
+    PaddedScaling,
+    find_added_layers,
+    list_names,
+    pads_with_zeros,
+    shares_weights,
+)
 from fedbucket.networks.tasks.normalisation import GROUPS
 from fedbucket.protocol.added_scaling import BATCH_SCALING, split_layer
 from fedbucket.protocol.centres import name_tensor
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.scales import StandardizeTensors
 
-_USE_LOADED = "Use the loaded model itself, or export it with torch.onnx.export"
+_USE_LOADED = "Use the loaded model itself, or export it with torch.export or torch.onnx.export"
 
 
 def plain_weights(model: nn.Module) -> dict[str, Tensor]:
@@ -25,7 +32,7 @@ def plain_weights(model: nn.Module) -> dict[str, Tensor]:
         model: the result of `run.model()`, `load_into` or `fedbucket.load`.
 
     Raises:
-        TaskError: the scaling does not fold, as into a padded convolution, or batch normalisation was converted.
+        TaskError: the scaling does not fold, as into a layer without a bias, or batch normalisation was converted.
 
     Example:
         torch.save(fedbucket.plain_weights(run.model()), "weights.pt")
@@ -58,7 +65,7 @@ def _fold_inputs(host: Any, layer: InputScaling) -> dict[str, Tensor] | None:
     if isinstance(host, nn.RNNBase):
         directions = ("", "_reverse") if host.bidirectional else ("",)
         pairs = [(f"weight_ih_l0{direction}", f"bias_ih_l0{direction}") for direction in directions]
-    elif not isinstance(host, nn.Linear) and not _is_unpadded_convolution(host):
+    elif not isinstance(host, nn.Linear) and not _is_affine_convolution(host, layer):
         return None
     folded: dict[str, Tensor] = {}
     for weight_name, bias_name in pairs:
@@ -66,18 +73,24 @@ def _fold_inputs(host: Any, layer: InputScaling) -> dict[str, Tensor] | None:
         bias = getattr(host, bias_name, None)
         if bias is None:
             return None
-        by_column = (-1, *[1] * (weight.ndim - 2))
-        scaled = weight.double() / layer.scale.reshape(by_column)
-        shift = (scaled * layer.centre.reshape(by_column)).flatten(1).sum(dim=1)
+        centre, scale = (_spread_over(weight, values) for values in (layer.centre, layer.scale))
+        scaled = weight.double() / scale
+        shift = (scaled * centre).flatten(1).sum(dim=1)
         folded |= {weight_name: scaled.to(weight.dtype), bias_name: (bias - shift).to(bias.dtype)}
     return folded
 
 
-def _is_unpadded_convolution(host: nn.Module) -> bool:
-    """Return whether a layer is a plain convolution that pads with no zeros, which would stand for the centre."""
-    if not isinstance(host, nn.Conv1d | nn.Conv2d | nn.Conv3d) or host.groups != 1:
-        return False
-    return host.padding_mode != "zeros" or host.padding == "valid" or not any(host.padding)
+def _spread_over(weight: Tensor, values: Tensor) -> Tensor:
+    """Return the columns' values in the shape of a weight. In a grouped convolution, an output sees only its group."""
+    by_group = values.reshape(-1, weight.shape[1], *[1] * (weight.ndim - 2))
+    return by_group.repeat_interleave(len(weight) // len(by_group), dim=0)
+
+
+def _is_affine_convolution(host: nn.Module, layer: InputScaling) -> bool:
+    """Return whether a layer is a convolution whose padding, if any, is scaled like its input."""
+    if isinstance(layer, PaddedScaling):
+        return bool(layer.pads_with_zero().all())
+    return isinstance(host, nn.Conv1d | nn.Conv2d | nn.Conv3d) and not pads_with_zeros(host)
 
 
 def _restore_batch_norm(host: Any, layer: InputScaling) -> dict[str, Tensor] | None:

@@ -2,6 +2,8 @@
 
 import copy
 import math
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ from torch.nn import functional
 import fedbucket
 from fedbucket.comparisons.baselines.networks.rival_steps import RivalModel, RivalSetup
 from fedbucket.networks.pytorch.model_building import build_global_model
+from fedbucket.networks.pytorch.scaling.layers import find_added_layers
 from fedbucket.networks.pytorch.task import task_of
 from fedbucket.protocol.added_scaling import list_added_layers
 from fedbucket.protocol.scales import StandardizeTensors, Status
@@ -110,6 +113,9 @@ FOLDING = {
     "two names": (Aliased, (3,)),
     "dense": (build_linear, (3,)),
     "images": (lambda: nn.Sequential(nn.Conv2d(2, 2, 3), nn.Flatten(), nn.Linear(8, 2)), (2, 4, 4)),
+    "padded": (lambda: nn.Sequential(nn.Conv2d(2, 2, 3, 2, (1, 2)), nn.Flatten(), nn.Linear(12, 2)), (2, 4, 4)),
+    "same": (lambda: nn.Sequential(nn.Conv1d(2, 2, 4, padding="same", dilation=3), nn.Linear(9, 2)), (2, 9)),
+    "groups": (lambda: nn.Sequential(nn.Conv1d(4, 6, 3, padding=1, groups=2), nn.Linear(5, 2)), (4, 5)),
     "series": (Series, (5, 3)),
     "batch norm": (lambda: nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 1)), (3,)),
     "batch norm without weights": (lambda: nn.Sequential(nn.BatchNorm1d(3, affine=False), nn.Linear(3, 1)), (3,)),
@@ -119,6 +125,9 @@ FOLDING = {
 @pytest.mark.parametrize(("build", "shape"), FOLDING.values(), ids=FOLDING)
 def test_plain_weights_load_strictly_and_predict_the_same(build, shape):
     loaded = build_global(build).load_into(build()).eval()
+    for layer in find_added_layers(loaded).values():
+        layer.centre += torch.arange(layer.features)
+        layer.scale += torch.arange(layer.features)
     plain = build().eval()
     plain.load_state_dict(fedbucket.plain_weights(loaded))
     inputs = 10 + 4 * torch.rand(7, *shape)
@@ -126,7 +135,7 @@ def test_plain_weights_load_strictly_and_predict_the_same(build, shape):
 
 
 @pytest.mark.parametrize(
-    "first", [nn.Conv1d(2, 2, 3, padding=1), nn.Linear(2, 2, bias=False), nn.LayerNorm(2)], ids=str
+    "first", [nn.Conv1d(2, 2, 3, bias=False), nn.Linear(2, 2, bias=False), nn.LayerNorm(2)], ids=str
 )
 def test_scaling_that_does_not_fold_is_refused(first):
     def build():
@@ -134,6 +143,61 @@ def test_scaling_that_does_not_fold_is_refused(first):
 
     with pytest.raises(fedbucket.TaskError, match="does not fold into layer '0'"):
         fedbucket.plain_weights(build_global(build).load_into(build()))
+
+
+def build_padded():
+    return nn.Sequential(nn.Conv1d(2, 2, 3, padding=1), nn.Linear(5, 1))
+
+
+def assert_pads_with_the_centre(loaded, centre):
+    first, last = loaded
+    inputs = centre + 4 * torch.rand(7, 2, 5)
+    expected = last(functional.conv1d((inputs - centre) / 4, first.weight, first.bias, padding=1))
+    torch.testing.assert_close(loaded(inputs), expected)
+    with pytest.raises(fedbucket.TaskError, match=r"does not fold.*torch\.export"):
+        fedbucket.plain_weights(loaded)
+
+
+def test_a_stored_model_keeps_its_padding():
+    weights = build_global(build_padded).weights
+    stored = {name.replace("padded_scaling", "input_scaling"): array for name, array in weights.items()}
+    assert_pads_with_the_centre(fedbucket.GlobalModel(1, layout.dump(stored, {})).load_into(build_padded()), 10)
+
+
+def test_a_channel_far_from_zero_is_padded_with_its_centre():
+    loaded = build_global(build_padded).load_into(build_padded())
+    loaded[0].padded_scaling.centre.fill_(2000)
+    assert_pads_with_the_centre(loaded, 2000)
+
+
+def test_a_convolution_keeps_its_padding_without_the_layer_and_in_a_call_by_keyword():
+    loaded = build_global(build_padded).load_into(build_padded())
+    inputs = torch.rand(1, 2, 5)
+    assert torch.equal(loaded[0](input=inputs), loaded[0](inputs))
+    assert build_global(build_padded, Status.UNUSED).load_into(loaded)[0].padding == (1,)
+
+
+SERVE = """
+import sys, torch
+sys.modules["fedbucket"] = None  # importing it fails
+inputs, expected = torch.load("example.pt")
+torch.testing.assert_close(torch.export.load("model.pt2").module()(inputs), expected)
+"""
+
+
+@pytest.mark.lengthy
+def test_converted_batch_norm_is_exported_for_a_process_without_fedbucket(tmp_path):
+    def build():
+        return nn.Sequential(nn.Conv1d(2, 4, 3, padding=1), nn.BatchNorm1d(4), nn.Flatten(), nn.Linear(20, 1))
+
+    trained = build_global(build).load_into(build()).eval()
+    inputs = 100 * torch.rand(7, 2, 5)
+    inputs[0, 0, 0] = math.nan
+    program = torch.export.export(trained, (inputs[:2],), dynamic_shapes=({0: torch.export.Dim.DYNAMIC},))
+    torch.export.save(program, tmp_path / "model.pt2")
+    torch.save((inputs, trained(inputs).detach()), tmp_path / "example.pt")
+    assert isinstance(trained[1], nn.GroupNorm)
+    assert subprocess.run([sys.executable, "-c", SERVE], cwd=tmp_path, check=False).returncode == 0
 
 
 def test_load_says_how_to_pass_a_models_function(tmp_path):
