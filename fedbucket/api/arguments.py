@@ -26,6 +26,7 @@ from fedbucket.table_models.proposals.choice import list_request_classes, reques
 from fedbucket.table_models.proposals.options import Option
 from fedbucket.table_models.proposals.request import ModelRequest
 from fedbucket.table_models.proposals.unsupported import NO_FORMULA, NO_OFFSET, NO_SPLINES, NO_WEIGHTS
+from fedbucket.tables.schema.questions import Answer, OpenQuestions
 
 _ARGUMENT_BY_FLAG = {  # the flags that all kinds of study have
     "--model": "model=",
@@ -41,6 +42,7 @@ _ARGUMENT_BY_FLAG = {  # the flags that all kinds of study have
     "--unit": "units=",
     "--no-secure-aggregation": "secure_aggregation=False",
     "--task": "task=",
+    "--missing": "missing=",
     "--dictionary": "dictionary=",
 }
 _FLAG = re.compile(r"(?<![\w'-])--[a-z][a-z-]*")
@@ -251,6 +253,8 @@ def naming_arguments(options: Mapping[str, Option]) -> Iterator[None]:
     names = _ARGUMENT_BY_FIELD | {option.field: name for name, option in options.items()}
     try:
         yield
+    except OpenQuestions as stop:
+        raise OpenQuestions(stop.questions, Answer.as_argument) from None
     except RequestError as error:
         related = ", ".join(f"{names.get(field, field)}=" for field in error.related)
         problem = reword_flags(error.problem)

@@ -1,8 +1,9 @@
 """`fedbucket.new`: prepare a table study from data frames or files, in Python."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import date
 from functools import partial
-from numbers import Integral
+from numbers import Integral, Real
 from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
@@ -65,9 +66,10 @@ class ModelOptions(TypedDict, total=False):
 
 
 class NewOptions(ModelOptions, total=False):
-    """The further arguments of `new`: those of a kind of study, of the data's units, and of a data dictionary."""
+    """The further arguments of `new`: those of a kind of study, of units and codes, and of a data dictionary."""
 
     same_units: Sequence[str]
+    missing: Mapping[str, object]
     dictionary: str | Path | None
     table: str | None
     consortium: str | None
@@ -121,17 +123,17 @@ def new(
             one of the form COLUMN=LEVEL also a dict. `validate` takes a `Run` or a path. Instead of `data`,
             `dictionary` takes the path of a data dictionary, or the URL of a shared bucket whose members have published
             theirs, with any `table` and `consortium`. The study then runs on made-up rows. `same_units` lists the
-            columns that all sites have in one unit, although their values differ eightfold.
+            columns that all sites have in one unit, although their values differ. `missing` has all of a column's
+            codes for a missing value, as in {"age": [-9, 99], "days": []}.
 
     Example:
         study = fedbucket.new(frame, site="hospital", target="died", model="glm", inputs=["treated", "age"])
         study.run().result.estimates.frame()
     """
     model_options: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
-    same_units = model_options.pop("same_units", None)
-    dictionary = model_options.pop("dictionary", None)
-    table = model_options.pop("table", None)
-    consortium = model_options.pop("consortium", None)
+    same_units, missing, dictionary, table, consortium = (
+        model_options.pop(key, None) for key in ("same_units", "missing", "dictionary", "table", "consortium")
+    )
     # `naming_arguments` rewrites errors, so that they name Python arguments instead of command-line flags.
     with wrap_user_errors("tables"), naming_arguments(options={}):
         _check_strings({"site": site, "target": target, "model": model, "person": person, "name": name})
@@ -156,6 +158,7 @@ def new(
             task=task,
             lists_all_columns=isinstance(inputs, AllColumns),
             same_units=_convert_strings("same_units", same_units) or (),
+            missing=_convert_codes({} if missing is None else missing),
         )
         choose_basis = _read_source(data, dictionary, table, consortium, site, sites)
         epsilon = _convert_epsilon(epsilon, privacy)
@@ -186,6 +189,18 @@ def _convert_strings(name: str, value: object) -> tuple[str, ...] | None:
         return None
     option = Option(name, field=name, help="", is_repeatable=True)
     return tuple(convert_value(name, option, value))
+
+
+def _convert_codes(missing: object) -> list[tuple[str, list[str]]]:
+    if not isinstance(missing, Mapping):
+        raise RequestError("missing", f"expected a dict such as {{'age': [-9, 99]}}, got {missing!r}")
+    pairs = []
+    for name, given in missing.items():
+        codes = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
+        if not all(isinstance(code, str | Real | date) for code in codes):
+            raise RequestError("missing", f"expected a list of numbers, texts or dates for {name!r}, got {given!r}")
+        pairs.append((str(name), [str(code) for code in codes if code != ""]))
+    return pairs
 
 
 def _convert_epsilon(epsilon: object, privacy: object) -> float | None:

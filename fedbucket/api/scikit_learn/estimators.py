@@ -30,6 +30,8 @@ from fedbucket.table_models.proposals.choice import request_named
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
+from fedbucket.tables.schema.levels import find_event
+from fedbucket.tables.schema.questions import OpenQuestions
 from fedbucket.wording import count, join_first_few
 
 _HOW_TO_PASS_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
@@ -143,6 +145,9 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
                 arguments[role] = _add_column(frame, role, values)
         arguments |= {"epsilon": self.epsilon, "privacy": self.privacy, "model": self.model, "sites": self.n_sites}
 
+        if self.model == "glm" and task == "classification":
+            arguments["target"] += _name_event(y)
+
         try:
             study = new(frame, task=task, **arguments)
             run = study.run(baselines=False, quiet=True)
@@ -150,6 +155,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             self.result_ = run.result
             self.sites_ = study.sites
             self.model_.require_fitted("the model")
+        except OpenQuestions as stop:
+            raise UnusableInput(f"{stop}\n\nGive each answer as an entry of the dict `options`.") from stop
         except (SettingsError, TaskError) as error:
             problem = str(error).replace("bounds=", 'options={"bounds": (low, high)}')
             raise UnusableInput(f"{problem} (X has n_samples={len(frame)}, n_features={len(inputs)})") from error
@@ -461,6 +468,12 @@ def _check_target(y: Any) -> NDArray[Any]:
     # scikit-learn converts pandas' nullable integers and Booleans to floats, so take such labels from `y` itself.
     is_integer_or_boolean = isinstance(y, pd.Series) and y.dtype.kind in "biu"
     return np.asarray(y) if is_integer_or_boolean else values
+
+
+def _name_event(y: NDArray[Any]) -> str:
+    """Return "=LEVEL" for the event of two classes: by their names, or else the last, as in scikit-learn."""
+    levels = np.unique(y).tolist()
+    return f"={find_event(levels) or levels[1]}" if len(levels) == 2 else ""
 
 
 def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:

@@ -49,6 +49,11 @@ class FileColumn(Document):
     exact_codes: bool = Field(default=False, exclude_if=lambda are_exact: not are_exact)
     """Whether the cells are codes whose trailing zeros matter, such as 250.1 and 250.10, and never numbers."""
 
+    @property
+    def has_no_codes(self) -> bool:
+        """Whether `missing = []` confirms that all values are real. That changes only warnings."""
+        return not self.missing and "missing" in self.model_fields_set
+
 
 class FileFormat(Document):
     """The format of a site's file. Omitted settings are inferred from the header or the cell, never from other rows."""

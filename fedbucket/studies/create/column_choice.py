@@ -8,7 +8,7 @@ from fedbucket.table_models.proposals.request import ModelRequest, Scope
 from fedbucket.table_models.proposals.unsupported import require_no_formula
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.rows.inclusion import SYMBOL_OPERATOR
-from fedbucket.tables.schema.persons import find_persons, names_person
+from fedbucket.tables.schema.persons import find_persons
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.width import MAX_COLUMNS
 from fedbucket.wording import join_first_few
@@ -21,13 +21,10 @@ _SEPARATORS = re.compile(f"{_LOG_CALL}|{_SYMBOL}|{_WORD_OPERATOR}")
 
 
 def find_variables(request: ModelRequest, scope: Scope, names: Collection[str]) -> frozenset[str]:
-    """Return the columns that options name as variables of the study, which overrules any guess about identifiers.
-
-    A list of inputs may hold all columns, so it does not overrule a name such as "patient_id".
-    """
+    """Return the columns that options name as variables of the study, which overrules any guess about identifiers."""
     named = [scope.matched_with(names).target, *request.list_variables(names)]
     if not scope.lists_all_columns:
-        named += [name for name in request.only_inputs or scope.columns or () if not names_person(name)]
+        named += request.only_inputs or scope.columns or ()
     return frozenset(match_name(name, names) for name in named if name)
 
 

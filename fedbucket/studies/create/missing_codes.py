@@ -1,43 +1,57 @@
-"""Declare codes for a missing value, such as 999 or 1900-01-01, at the sites of `fedbucket new --from`.
+"""Find codes for a missing value, such as 999 or 1900-01-01, in the files of `fedbucket new --from`.
 
-One row can reveal a code, so the codes go only into these sites' own client.toml, and never into the study's settings.
-A local run's model also gets the frequent ones, through local.toml, because it will meet them again in rows to score.
+Only a run of nines outside the other values counts as missing without a question. One row can reveal such a code, so it
+goes only into these sites' own client.toml, and never into the study's settings. A local run's model also gets the
+frequent ones, through local.toml, because it will meet them again in rows to score.
 """
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from datetime import date
 
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Date, Table
+from fedbucket.table_models.proposals.request import Scope
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.number_profile import NumberProfile, confirm_placeholders
-from fedbucket.tables.detect.missing_codes import confirm_missing_codes
+from fedbucket.tables.detect.counting import pool_counts
+from fedbucket.tables.detect.missing_codes import USUAL_CODES, confirm_missing_codes
 from fedbucket.tables.formats.normalising import parse_number
+from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.value_counts import MIN_PERSONS
-from fedbucket.wording import series
+from fedbucket.wording import percent, series
+
+_NINES = re.compile(r"-?9{3,}(\.9+)?|9999-.*")  # also the date 9999-12-31
 
 
 class CodeDeclarations:
-    """Declares codes in `sites`, in place, and remembers them for a notice.
+    """Declares the scope's codes and the probable ones in `sites`, in place, and asks about the uncertain ones."""
 
-    Args:
-        keeps_classes: whether the user has said that the target's values are classes, so that none is a code.
-    """
-
-    def __init__(self, sites: Sites, *, keeps_classes: bool) -> None:
+    def __init__(self, sites: Sites, scope: Scope) -> None:
         self._sites = sites
-        self._keeps_classes = keeps_classes
-        self._rows = Counter[tuple[str, str]]()  # by column and code, the rows that the files' surveys have counted
+        self._task = scope.task
+        self._given = dict(scope.missing)
+        self._rows: dict[str, Counter[str]] = {}  # by column and guessed code, as the files' surveys have counted them
+        for name in self._given.keys() & sites.names:
+            sites.declare_all_codes(name, self._given[name])
 
     def declare_in_target(self, target: str | None) -> None:
         """Declare the target's codes, which would pass for classes, as 9 does beside 0 and 1."""
-        if target is not None and target in self._sites.names and not self._keeps_classes:
-            self._declare_usual_codes(target)
+        if target is None or target not in self._sites.names or self._task == "classification":
+            return
+        self._declare_usual_codes(target)
+        by_file = self._sites.read_numbers(target)
+        pooled = pool_counts(by_file)
+        rare = {value for value, rows in pooled.items() if rows < MIN_PERSONS}
+        if self._task is None and len(pooled) == 3 and len(rare) == 1:  # one row would turn two classes into a number
+            for index, numbers in enumerate(by_file):
+                self._declare(target, index, rare & numbers.keys(), are_days=False)
 
     def declare_in_table(self, table: Table, checked: Sequence[Checked]) -> bool:
         """Declare the codes among a table's numbers and dates, given each site's counts. Return whether any is new."""
-        earlier_rows = self._rows.total()
+        earlier_codes = sum(map(len, self._rows.values()))
         self.declare_in_target(table.outcome)
         for name, column in table.columns.items():
             if column.kind == "category" or name not in self._sites.names:
@@ -46,29 +60,45 @@ class CodeDeclarations:
             if not are_days:
                 self._declare_usual_codes(name)
             self._declare_placeholders(name, checked, are_days=are_days)
-        return self._rows.total() > earlier_rows
+        return sum(map(len, self._rows.values())) > earlier_codes
+
+    def ask(self) -> Iterator[Question]:
+        """Ask about each column with a guessed code that is no run of nines outside its other values."""
+        for name, rows in self._rows.items():
+            others = pool_counts(self._sites.read_numbers(name))
+            low = min(others, default=0.0)
+            high = max(others, default=0.0)
+            certain = [code for code in rows if _NINES.fullmatch(code) and not low < parse_number(code) < high]
+            doubtful = [code for code in rows if code not in certain]
+            if not doubtful:
+                continue
+            share = sum(rows[code] for code in doubtful) / sum(texts.total() for texts in self._sites.values(name))
+            evidence = f"{name!r} is {' or '.join(doubtful)} in {percent(max(share, 0.001))} of the rows"
+            if others:
+                evidence += f", and otherwise {low:.12g} to {high:.12g}"
+            answers = [Answer("missing", "missing", name, tuple(rows)), Answer("real", "missing", name, tuple(certain))]
+            if others and not any(_is_likelier_missing(parse_number(code), low, high) for code in doubtful):
+                answers.reverse()
+            if len(doubtful) > 1:
+                answers += [Answer(f"only {code} is missing", "missing", name, (*certain, code)) for code in doubtful]
+            yield Question(name, f"{evidence}. Is that a real value, or a code for a missing one?", answers)
 
     def list_notices(self) -> Iterator[Notice]:
-        """Yield a note on the declared codes, if there are any."""
-        codes_by_column: dict[str, list[str]] = {}
-        for name, code in self._rows:
-            codes_by_column.setdefault(name, []).append(code)
-        parts = [f"{series(codes)} in {name!r}" for name, codes in codes_by_column.items()]
+        """Yield a note on the guessed codes, if there are any."""
+        parts = [f"{series(list(codes))} in {name!r}" for name, codes in self._rows.items()]
         if parts:
-            remedy = "If one is a real value, remove it from `missing` in each site's client.toml, and from local.toml."
+            remedy = "If one is a real value, list that column's codes, or none, with --missing."
             yield Notice("data-remark", f"These codes count as missing values: {'; '.join(parts)}.", remedy=remedy)
 
     def list_model_codes(self, table: Table) -> dict[str, list[str]]:
-        """Return, by input, the codes that are frequent enough to publish, and are a real value at no site."""
-        model_codes: dict[str, list[str]] = {}
-        for (name, code), rows in self._rows.items():
-            is_input = name in table.features and not table.entry.is_report
-            has_decimal_mark = "." in code or "," in code  # its meaning would depend on the file
-            if not is_input or has_decimal_mark or rows < MIN_PERSONS:
-                continue
-            if not any(parse_number(code) in numbers for numbers in self._sites.read_numbers(name)):
-                model_codes.setdefault(name, []).append(code)
-        return model_codes
+        """Return, by input, the codes that are frequent enough to publish."""
+        # The meaning of a decimal mark would depend on the file.
+        model_codes = {
+            name: [code for code, rows in codes.items() if rows >= MIN_PERSONS and "." not in code]
+            for name, codes in self._rows.items()
+            if name in table.features and not table.entry.is_report
+        }
+        return {name: codes for name, codes in model_codes.items() if codes}
 
     def _declare_usual_codes(self, name: str) -> None:
         for index, codes in enumerate(confirm_missing_codes(self._sites.read_numbers(name))):
@@ -82,7 +112,13 @@ class CodeDeclarations:
             self._declare(name, index, sorted(placeholders - real_values), are_days=are_days)
 
     def _declare(self, name: str, file_index: int, values: Collection[float], *, are_days: bool) -> None:
-        for value in values:
-            code, rows = self._sites.declare_missing(name, file_index, value, is_day=are_days)
+        for value in () if name in self._given else values:
+            code = date.fromordinal(int(value)).isoformat() if are_days else f"{value:.15g}"
+            rows = self._sites.declare_missing(name, file_index, code)
             if rows:
-                self._rows[name, code] += rows
+                self._rows.setdefault(name, Counter())[code] += rows
+
+
+def _is_likelier_missing(value: float, low: float, high: float) -> bool:
+    """Return whether a value has a usual form, such as 9, −9 or 88, and does not just continue a scale."""
+    return (value == 9 or value in USUAL_CODES) and value not in (low - 1, high + 1)

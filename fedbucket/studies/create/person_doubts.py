@@ -1,142 +1,139 @@
-"""Settle which column identifies persons in `fedbucket new --from`, where the column's name alone does not.
+"""Settle which column identifies persons in `fedbucket new --from`.
 
 If a person's rows counted as independent, ε would understate that person's privacy loss, and confidence intervals would
-be too narrow. So an identifier that repeats is either taken for the person, or the user must decide.
+be too narrow. A surgeon who is taken for the person distorts every mean. The evidence is an *attribute*: a column such
+as sex, which varies, but in which the rows with one identifier agree.
 """
 
-from collections import Counter
+import re
+import zlib
 from collections.abc import Iterator, Sequence
 
-from fedbucket.protocol.errors import RequestError
+import numpy as np
+
 from fedbucket.protocol.notices import Notice
-from fedbucket.table_models.proposals.request import ModelRequest
-from fedbucket.tables.checks.repeats import ends_in_id, find_repeats, find_sorted_identifiers
-from fedbucket.tables.formats.cells import is_identifier_name
-from fedbucket.tables.formats.sources import Source
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.blocks.tally import hash_texts
+from fedbucket.tables.checks.repeats import ends_in_id, find_repeats, has_identifier_name
+from fedbucket.tables.formats.sources import Source, read_raw
+from fedbucket.tables.rows.parsing import parse_identifiers
 from fedbucket.tables.schema.persons import (
+    BARE_ID,
     MIN_IDENTIFIERS,
     Persons,
     are_measurements,
     count_persons,
-    find_persons,
     guess_persons,
     names_person,
 )
-from fedbucket.tables.schema.proposal import SchemaProposal
+from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.tables.schema.sites import Sites
 
-# A guess is doubtful from this mean number of rows per value on. A name such as "patient_id" is stronger evidence.
-_MANY_ROWS = 10
-_MANY_ROWS_OF_NAMED = 20
-_EVEN_FACTOR = 1.5  # values repeat evenly if none has more than this multiple of the mean number of rows
-_MIN_SERIAL_DIGITS = 6  # amounts of this size rarely all have the same number of digits
-_MIN_WIDTH_SHARE = 0.95  # of the distinct values; the rest may be placeholders or typing errors
-_FREQUENT_CODE_ROWS = 100  # a few codes tend to have most rows, although the mean is low
+_INSTITUTION = re.compile(
+    r"(?i)school|class|universit|hospital|clinic|ward|cent(er|re)|site|firm|compan|store|team|country|county|state|city"
+    r"|town|region|district|village|surgeon|doctor|physician|provider|nurse|teacher"
+)
+_PERSONAL = re.compile(r"(?i)sex|gender|male|race|ethnic|black|birth|educ|(^|[\W_])age")
+_ATTRIBUTE_COLUMNS = 50  # attributes are sought among this many leading columns
+_COMPARED_ROWS = 20_000  # about; of larger files, the rows of some identifiers are compared
+_MIN_CHANCE_CHANGES = 8  # by chance, an attribute must be expected to change this often between an identifier's rows
+_ERROR_SHARE = 0.05  # of those changes may occur all the same
 
 
-def find_repeated_identifier(sites: Sites) -> str | None:
-    """Return a column such as `childid` whose identifiers have a few rows each, unless `find_persons` settles it."""
-    evident = _list_evident_identifiers(sites, [name for name in sites.names if name not in sites.variables])
-    plausible = [persons for persons in evident if _are_clearly_persons(sites, persons)]
-    if not plausible:
-        return None
-    guessed = find_persons(sites, sites.names)
-    if guessed is not None and (guessed.most_rows > 1 or names_person(guessed.column)):
-        return None
-    # A measurement that is constant for a person can pass for a sorted identifier, so a name is stronger evidence.
-    named = [persons for persons in plausible if ends_in_id(persons.column)]
-    return min(named or plausible, key=lambda persons: persons.count).column
+def settle_person(sites: Sites, target: str | None) -> tuple[str | None, list[Question]]:
+    """Return the person column as `Scope.person` has it, and the question if it must be asked."""
+    names = [name for name in sites.names if name != target]
+    guessed = guess_persons(sites, names)
+    is_named = guessed is not None and names_person(guessed.column)
+    if guessed is not None and is_named and guessed.column in sites.variables:
+        return "", [_ask(guessed, "but you named it as a variable", is_likely=guessed.most_rows > 1)]
+    unique = None if guessed is None or guessed.most_rows == 1 else ""  # None still counts persons with one row each
+    if is_named and unique is None:
+        return None, []
+
+    for persons in [guessed] if guessed and is_named else _list_identifiers(sites, names, guessed):
+        name = persons.column
+        attributes = _find_attributes(sites, persons)
+        is_named = names_person(name) or BARE_ID.fullmatch(name) is not None
+        are_words = not any(re.search(r"\d", text) for texts in sites.values(name) for text in texts)  # school subjects
+        if attributes and is_named and not are_words and name not in sites.variables:
+            return name, []
+        personal = [attribute for attribute in attributes if _PERSONAL.search(attribute)]
+        if attributes:
+            is_likely = bool(personal) or (not are_words and (has_identifier_name(name) or ends_in_id(name)))
+            return "", [_ask(persons, f"which agree in {(personal or attributes)[0]!r}", is_likely=is_likely)]
+        if is_named:
+            return "", [_ask(persons, "which share no attribute such as sex", is_likely=not are_words)]
+    return unique, []
 
 
-def require_settled_persons(proposal: SchemaProposal, sites: Sites, names: Sequence[str]) -> None:
-    """Raise RequestError if the study has no person column, although an identifier repeats.
-
-    Args:
-        names: the columns of all files, including those that `sites` has since left out.
-    """
-    table = proposal.table
-    if table.person is not None:
-        return
-    inputs = [name for name in table.features if name in sites.names]
-    unused = [name for name in names if name not in table.read_columns]
-    suspects = [*_list_overruled(sites, inputs), *_list_unused_identifiers(sites, unused)]
-    for persons in _list_evident_identifiers(sites, inputs):
-        is_named_as_codes = persons.column in sites.variables and _may_be_codes(persons)
-        if not is_named_as_codes:
-            suspects.append(persons)
-    if not suspects:
-        return
-    likeliest = max(suspects, key=lambda persons: persons.count)
-    problem = (
-        f"is missing: {likeliest.column!r} looks like an identifier, and has up to {likeliest.most_rows:,} rows per "
-        "value. Name the column that identifies a person, or give '' if no person has several rows"
-    )
-    raise RequestError("person", problem)
-
-
-def warn_of_person_guess(proposal: SchemaProposal, sites: Sites, request: ModelRequest) -> Iterator[Notice]:
-    """Warn if the guessed person column may hold codes, or if a variable's codes look like identifiers."""
-    table = proposal.table
+def warn_of_named_identifier(table: Table, sites: Sites) -> Iterator[Notice]:
+    """Warn if a variable's codes look like identifiers."""
     variables = [name for name in sites.names if name in sites.variables and name != table.outcome]
     overruled = guess_persons(sites, variables)
-    if overruled and overruled.most_rows > 1 and (table.person is None or names_person(overruled.column)):
+    if overruled and overruled.most_rows > 1 and table.person is None:
         yield Notice(
             "repeated-identifier",
             f"{overruled.column!r} looks like an identifier, but you named it as a variable.",
             "Its frequent values can be published.",
             "If it identifies persons, name it with --person instead.",
         )
-    persons = proposal.persons
-    if persons is not None and persons.column == table.person and _may_be_codes(persons):
-        mean_rows = persons.rows / persons.count
-        yield Notice(
-            "doubtful-column",
-            f"{persons.column!r} is taken for the person identifier, but has {mean_rows:,.0f} rows per value on "
-            f"average, and up to {persons.most_rows:,}.",
-            "If it does identify persons, name it with --person.",
-            f"If it holds codes, pass {request.name_category_option(sites, persons.column)}.",
-        )
 
 
-def _list_evident_identifiers(sites: Sites, names: Sequence[str]) -> list[Persons]:
-    """Return the columns with repeated identifiers, for which a name, a width or the rows' order supports the values.
-
-    By their values alone, too many amounts and dates pass for identifiers.
-    """
-    candidates = [name for name in names if _has_many_whole_values(sites, name)]
-    supported = [name for name in candidates if ends_in_id(name) or _has_serial_width(sites, name)]
-    found = set(find_sorted_identifiers(_find_largest(sites), candidates))
-    for source in sites.sources:
-        unconfirmed = [name for name in supported if name not in found]
-        if unconfirmed:
-            found.update(repeat.column for repeat in find_repeats(source, None, only=unconfirmed))
-    return _count_repeated(sites, [name for name in candidates if name in found])
+def _ask(persons: Persons, evidence: str, *, is_likely: bool) -> Question:
+    name = persons.column
+    rows = f"up to {persons.most_rows:,} rows" if persons.most_rows > 1 else "one row"
+    text = f"{name!r} looks like an identifier, with {rows} per value, {evidence}. Does it identify a person?"
+    answers = [Answer("yes", "person", name), Answer("no, and no person has several rows", "person", "")]
+    return Question(name, text, answers if is_likely else answers[::-1])
 
 
-def _list_unused_identifiers(sites: Sites, names: Sequence[str]) -> list[Persons]:
-    """Return the columns with repeated identifiers, judged by their names or by their values."""
-    if not names:
-        return []
-    # That search reads every column, so it takes one file.
-    found = {repeat.column for repeat in find_repeats(_find_largest(sites), None, only=names)}
-    # A small file may have too few identifiers for that search. A "number" is too often a count to go by its name.
-    found.update(name for name in names if is_identifier_name(name) and not name.lower().endswith("number"))
-    repeated = _count_repeated(sites, [name for name in names if name in found])
-    return [persons for persons in repeated if not _are_labels(persons)]
+def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | None) -> list[Persons]:
+    """Return the columns of identifiers that repeat, the likeliest person first."""
+    candidates = [name for name in names if not _INSTITUTION.search(name) and _has_many_whole_values(sites, name)]
+    found = {name for name in candidates if has_identifier_name(name) and not name.lower().endswith("number")}
+    if candidates:  # that search reads every column, so it takes one file
+        found.update(repeat.column for repeat in find_repeats(_find_largest(sites), None, only=candidates))
+    counted = [count_persons(sites.sources, name) for name in candidates if name in found]
+    repeated = [persons for persons in filter(None, [*counted, guessed]) if persons.most_rows > 1]
+
+    def rank(persons: Persons) -> tuple[bool, bool, int]:
+        name = persons.column  # a measurement that is constant for a person can pass for an identifier
+        return not BARE_ID.fullmatch(name), not (has_identifier_name(name) or ends_in_id(name)), persons.count
+
+    return sorted(dict.fromkeys(repeated), key=rank)
 
 
-def _list_overruled(sites: Sites, inputs: Sequence[str]) -> list[Persons]:
-    """Return the input that would be the person if no option had named it, unless its values are frequent codes."""
-    persons = guess_persons(sites, [name for name in inputs if name in sites.variables])
-    if persons is None or persons.most_rows == 1:
-        return []
-    has_identifier_name = names_person(persons.column) or is_identifier_name(persons.column)
-    return [persons] if has_identifier_name or not _may_be_codes(persons) else []
+def _find_attributes(sites: Sites, persons: Persons) -> list[str]:
+    """Return the columns that hardly ever change between the rows of one identifier, although chance would."""
+    names = [name for name in sites.names[:_ATTRIBUTE_COLUMNS] if name != persons.column]
+    changes = np.zeros(len(names))
+    by_chance = np.zeros(len(names))
+    for source in sites.sources if names else ():
+        identifiers, cells = _read_groups(source, persons, names)
+        is_repeat = identifiers[1:] == identifiers[:-1]
+        changes += (cells[:, 1:] != cells[:, :-1])[:, is_repeat].sum(axis=1)
+        for index, column in enumerate(cells):
+            shares = np.unique(column, return_counts=True)[1] / max(len(column), 1)
+            by_chance[index] += is_repeat.sum() * (1 - shares @ shares)
+    is_attribute = (by_chance >= _MIN_CHANCE_CHANGES) & (changes <= _ERROR_SHARE * by_chance)
+    return [name for name, flag in zip(names, is_attribute, strict=True) if flag]
 
 
-def _count_repeated(sites: Sites, names: Sequence[str]) -> list[Persons]:
-    counted = [count_persons(sites.sources, name) for name in names]
-    return [persons for persons in counted if persons.most_rows > 1 and persons.count >= MIN_IDENTIFIERS]
+def _read_groups(source: Source, persons: Persons, names: Sequence[str]) -> tuple[np.ndarray, np.ndarray]:
+    """Return hashes of the sorted identifiers, shape (rows,), and of their other cells, shape (names, rows)."""
+    stride = persons.rows // _COMPARED_ROWS + 1
+    blocks = [np.empty((len(names) + 1, 0), np.int64)]
+    for block in read_raw(source, [persons.column, *names]):
+        cells = parse_identifiers(block.columns[persons.column])
+        hashes = [np.array([zlib.crc32(key.encode()) for key in cells.keys], np.int64)[cells.key_indices]]
+        for name in names:
+            texts, indices = block.columns[name].distinct()
+            hashes.append(hash_texts(texts)[indices])
+        blocks.append(np.array(hashes)[:, ~cells.missing & (hashes[0] % stride == 0)])
+    rows = np.hstack(blocks)
+    rows = rows[:, rows[0].argsort(kind="stable")]
+    return rows[0], rows[1:]
 
 
 def _has_many_whole_values(sites: Sites, name: str) -> bool:
@@ -145,32 +142,6 @@ def _has_many_whole_values(sites: Sites, name: str) -> bool:
     return sum(map(len, by_file)) >= MIN_IDENTIFIERS and not are_measurements(most_texts)
 
 
-def _has_serial_width(sites: Sites, name: str) -> bool:
-    """Return whether nearly all of a column's distinct values are long whole numbers of one width."""
-    texts = set().union(*sites.values(name))
-    widths = Counter(len(text) for text in texts if text.isdecimal() and len(text) >= _MIN_SERIAL_DIGITS)
-    return max(widths.values(), default=0) >= _MIN_WIDTH_SHARE * len(texts)
-
-
 def _find_largest(sites: Sites) -> Source:
     rows = [detection.survey.rows for detection in sites.detections]
     return sites.sources[rows.index(max(rows))]
-
-
-def _are_clearly_persons(sites: Sites, persons: Persons) -> bool:
-    """Return whether identifiers have few rows each, and are too many or too even to be codes such as wards."""
-    are_many = any(len(texts) >= MIN_IDENTIFIERS for texts in sites.values(persons.column))
-    are_even = persons.most_rows * persons.count <= _EVEN_FACTOR * persons.rows
-    return not _may_be_codes(persons) and (are_many or are_even)
-
-
-def _are_labels(persons: Persons) -> bool:
-    """Return whether a column such as "county_name" names the levels of a category."""
-    return persons.column.lower().endswith("name") and persons.rows >= _MANY_ROWS * persons.count
-
-
-def _may_be_codes(persons: Persons) -> bool:
-    mean_rows = persons.rows / persons.count
-    if names_person(persons.column):
-        return mean_rows >= _MANY_ROWS_OF_NAMED
-    return mean_rows >= _MANY_ROWS or persons.most_rows >= _FREQUENT_CODE_ROWS

@@ -1,10 +1,11 @@
 """Add what `fedbucket new --from` learns from all values of its files: typical sizes, classes and placeholders."""
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from fedbucket.protocol.errors import RequestError
-from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings import Category, Numeric, Table
+from fedbucket.table_models.proposals.request import ModelRequest, Scope
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.coding_doubts import describe_placeholders
 from fedbucket.tables.checks.typical_sizes import (
@@ -14,9 +15,15 @@ from fedbucket.tables.checks.typical_sizes import (
     may_be_fraction,
     propose_typical_sizes,
 )
+from fedbucket.tables.schema.levels import ask_event, find_event
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts
+from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.wording import join_first_few
+from fedbucket.wording import count, join_first_few
+
+_COUNT_NAME = re.compile(
+    r"(?i)(^|[\W_])(n|num|number|counts?|cases|events|deaths|births|visits|admissions|claims|population|pop)($|[\W_])"
+)
 
 
 def add_typical_sizes(proposal: SchemaProposal, checked: Sequence[Checked]) -> SchemaProposal:
@@ -27,21 +34,44 @@ def add_typical_sizes(proposal: SchemaProposal, checked: Sequence[Checked]) -> S
     return replace(proposal, table=proposal.table.model_copy(update={"typical_sizes": sizes}))
 
 
-def require_same_units(table: Table, checked: Mapping[str, Checked]) -> None:
-    """Raise RequestError if a column seems to have another unit at some site, given each site's counts."""
-    findings = []
-    may_be_percent = False
-    for name in table.columns:
+def ask_about_units(table: Table, sites: Sites, checked: Mapping[str, Checked]) -> Iterator[Question]:
+    """Ask about each column that seems to have another unit at some site, given each site's counts."""
+    for name, column in table.columns.items():
+        if not isinstance(column, Numeric) or column.same_unit:
+            continue
         profiles = {client: site.profiles[name] for client, site in checked.items() if name in site.profiles}
         differing = find_other_unit(name, table, profiles)
-        may_be_percent |= any(map(may_be_fraction, differing.values()))
-        sizes = [f"{format_size(size)} in {place}" for place, size in differing.items()]
-        if sizes:
-            findings.append(f"{name!r} is typically about {', but '.join(sizes)}")
-    if findings:
-        remedy = "If the units differ, convert the file. If they are the same, confirm each column with this option"
-        remedy = f"{PERCENT_HINT}. {remedy}" if may_be_percent else remedy
-        raise RequestError("same_units", f"is missing: {'; '.join(findings)}. {remedy}")
+        is_exposure = name in (table.exposure, table.exposure_column)
+        is_counted_outcome = name == table.target and (table.family == "poisson" or table.exposure_column)
+        is_count = _COUNT_NAME.search(name) and all(profile.is_count for profile in profiles.values())
+        evidence = None
+        if differing:
+            sizes = [f"{format_size(size)} in {place}" for place, size in differing.items()]
+            hint = f". {PERCENT_HINT}" if any(map(may_be_fraction, differing.values())) else ""
+            evidence = f"is typically about {', but '.join(sizes)}{hint}"
+        elif name in sites.names and not (is_exposure or is_counted_outcome or is_count):  # these grow with a site
+            evidence = sites.describe_other_range(name)
+        if evidence:
+            answers = [Answer("no, so convert the file first"), Answer("yes", "same_units", name)]
+            yield Question(name, f"{name!r} {evidence}. Do all sites use the same unit?", answers)
+
+
+def ask_about_event(proposal: SchemaProposal, request: ModelRequest, scope: Scope) -> list[Question]:
+    """Ask which class is the event, if that decides the direction of an effect or of a validation's risks.
+
+    A prediction needs no answer, because it gives both classes' probabilities under their names.
+    """
+    table = proposal.table
+    target = table.columns[table.target]
+    has_direction = table.model == "glm" or (table.validation is not None and table.validation.model is None)
+    if not has_direction or len(table.classes) != 2 or not isinstance(target, Category):
+        return []
+    is_given = request.names_outcome or scope.event_level or target.reference
+    if is_given or find_event([target.level_labels.get(level, level) for level in table.classes]):
+        return []
+    rows = dict(zip(table.classes, proposal.class_rows, strict=False))  # a dictionary has no rows
+    notes = {level: count(number, "row") for level, number in rows.items()} or target.level_labels
+    return [ask_event("target", table.target, sorted(table.classes, key=lambda level: rows.get(level, 0)), notes)]
 
 
 def add_class_rows(proposal: SchemaProposal, checked: Sequence[Checked]) -> SchemaProposal:
@@ -50,14 +80,16 @@ def add_class_rows(proposal: SchemaProposal, checked: Sequence[Checked]) -> Sche
     return replace(proposal, class_rows=class_rows)
 
 
-def flag_placeholders(proposal: SchemaProposal, sites: Sites, checked: Sequence[Checked]) -> SchemaProposal:
+def flag_placeholders(
+    proposal: SchemaProposal, sites: Sites, checked: Sequence[Checked], settled: Collection[str]
+) -> SchemaProposal:
     """Return the proposal with a doubt for each set of placeholders, which names the files that have it."""
     files_by_doubt: dict[tuple[str, str], list[str]] = {}
     for index, (label, source, site) in enumerate(zip(sites.labels, sites.sources, checked, strict=True)):
         for name, profile in site.profiles.items():
             usual_codes = sites.find_usual_codes(name, index)
             doubt = describe_placeholders(name, proposal.table, profile, source.declared, usual_codes)
-            if doubt:
+            if doubt and name not in settled:
                 files_by_doubt.setdefault((name, doubt), []).append(label)
     doubtful = proposal.doubtful
     for (name, doubt), files in files_by_doubt.items():
@@ -66,6 +98,6 @@ def flag_placeholders(proposal: SchemaProposal, sites: Sites, checked: Sequence[
 
 
 def list_differing_columns(proposal: SchemaProposal, sites: Sites) -> list[str]:
-    """Return the doubtful columns whose codes or units seem to differ between the files."""
+    """Return the doubtful columns whose codes seem to differ between the files."""
     doubtful = {name: column for name, column in proposal.table.columns.items() if name in proposal.doubtful}
     return [name for name, column in doubtful.items() if sites.differs_between_files(name, column.kind)]

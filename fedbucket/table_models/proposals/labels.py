@@ -19,14 +19,14 @@ _MAX_LISTED_COLUMNS = 10  # the maximum number of columns that an error lists
 
 
 def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
-    """Return the table with the scope's event, labels, units and noun; raises RequestError.
+    """Return the table with the scope's event, labels, units, missing codes and noun; raises RequestError.
 
     Args:
         available: all columns of the files or the schema. A label or unit for one of these columns is ignored, and not
             refused, if the table does not use the column.
     """
     table = with_event(table, scope.event_level)
-    if not scope.labels and not scope.units and not scope.same_units and scope.noun is None:
+    if not (scope.labels or scope.units or scope.same_units or scope.missing) and scope.noun is None:
         return table
     content = table.model_dump(mode="json")
 
@@ -44,10 +44,20 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
         column = find_column(name, field="same_units")
         if column is not None and column["kind"] == "numeric":
             column["same_unit"] = True
+    _add_missing_codes(content, scope)
     if scope.noun is not None:
         content["noun"] = scope.noun
     field_by_setting = {"label": "labels", "unit": "units"}  # so that an error names the scope's field
     return build_table(content, field_by_setting)
+
+
+def _add_missing_codes(content: dict[str, Any], scope: Scope) -> None:
+    """Make the scope's codes part of a table's content, so that every site reads them alike."""
+    for name, codes in scope.missing:
+        if name == content.get("person") and codes:
+            raise RequestError("missing", f"{name!r} identifies persons, and takes no codes: empty those cells")
+        if column := content["columns"].get(match_name(name, content["columns"])):
+            column["missing_codes"] = list(dict.fromkeys([*column.get("missing_codes", ()), *codes]))
 
 
 def _find_column(columns: dict[str, Any], available: Collection[str], name: str, field: str) -> dict[str, Any] | None:

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
 from fedbucket.learners.kinds import kind_named
-from fedbucket.protocol import shell
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
@@ -32,6 +31,7 @@ from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.dictionaries.proposal import find_target, propose_schema, read_as_category, read_as_number
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.proposal import SchemaProposal, propose
+from fedbucket.tables.schema.questions import Answer, OpenQuestions, Question
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import explain_log_link, is_amount_with_refunds
 from fedbucket.tables.schema.value_counts import count_numbers
@@ -104,16 +104,13 @@ class PredictionRequest(ModelRequest):
     def list_variables(self, names: Collection[str]) -> list[str | None]:
         return [*self.categories, self.exposure_column]
 
-    def name_category_option(self, sites: Sites, name: str) -> str:
-        return f"--category {shell.quote(name)}"
-
     def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         """Propose the columns, the model and the link from the sites' files, with notices on those choices."""
         self._check_model(scope)
         categories = [_find_name(sites, "categories", name) for name in self.categories]
         inputs = self.inputs or scope.columns or ()
         requested = set(categories) | {match_name(name, sites.names) for name in inputs}
-        task = scope.task
+        task = scope.task or ("classification" if scope.event_level or self.model == "logistic" else None)
         implies_numeric_target = bool(self.link or self.exposure_column)
         if task is None and implies_numeric_target:
             task = "regression"
@@ -138,7 +135,7 @@ class PredictionRequest(ModelRequest):
         proposal = replace(proposal, table=self._complete_table(content, proposal.table, scope))
         link_notes += judge_outliers(proposal.table, sites, scope)
         other_coding = sites.describe_other_coding(proposal.table.target)
-        if other_coding and task is None:  # the classes would mix up the sites' meanings
+        if other_coding and scope.task is None and not implies_numeric_target:  # the classes would mix up meanings
             raise RequestError(
                 "target", f"{proposal.table.target!r} {other_coding}. Otherwise, name its task", related=["task"]
             )
@@ -196,8 +193,10 @@ class PredictionRequest(ModelRequest):
             content["never_negative"] = True
             shape = explain_log_link(by_site)  # such as "is skewed"; None if the log link does not suit the target
             reason = shape and f"is never negative and {shape}"
-        elif is_amount_with_refunds(by_site, is_private=scope.is_private):
-            reason = "is an amount whose few negative values count as 0"
+        elif self._leaves_link_open(content) and is_amount_with_refunds(by_site, is_private=scope.is_private):
+            text = f"{target!r} looks like an amount, but has a few negative values. May they count as 0?"
+            answers = [Answer("yes, and effects multiply", "link", "log"), Answer("no", "link", "identity")]
+            raise OpenQuestions([Question(target, text, answers)])
         if reason is None or not self._leaves_link_open(content):
             return []
         content["link"] = "log"

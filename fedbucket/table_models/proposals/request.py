@@ -20,6 +20,7 @@ from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.schema.column_options import match_leading_name, split_level
 from fedbucket.tables.schema.proposal import SchemaProposal
+from fedbucket.tables.schema.questions import Answer
 from fedbucket.tables.schema.sites import Sites
 
 
@@ -42,6 +43,7 @@ class Scope:
         lists_all_columns: whether a program has listed every column as an input, so that the list overrules no guess
             about identifiers.
         same_units: the columns that all sites are confirmed to have in one unit, however much their values differ.
+        missing: pairs of a column and all its codes for a missing value. No codes are guessed for such a column.
     """
 
     target: str | None = None
@@ -56,6 +58,7 @@ class Scope:
     task: str | None = None
     lists_all_columns: bool = False
     same_units: Sequence[str] = ()
+    missing: Sequence[tuple[str, Sequence[str]]] = ()
 
     def matched_with(self, names: Collection[str]) -> "Scope":
         """Return the scope with its columns spelled as in `names`."""
@@ -75,7 +78,19 @@ class Scope:
             labels={match_name(name, names): label for name, label in self.labels.items()},
             units={match_name(name, names): unit for name, unit in self.units.items()},
             same_units=[match_name(name, names) for name in self.same_units],
+            missing=list(self._match_missing(names).items()),
         )
+
+    def _match_missing(self, names: Collection[str]) -> dict[str, Sequence[str]]:
+        matched: dict[str, Sequence[str]] = {}
+        for written, codes in self.missing:
+            name = match_name(written, names)
+            if name not in names:
+                raise RequestError("missing", f"expected a column that all sites have, got {written!r}")
+            earlier = matched.setdefault(name, codes)
+            if set(earlier) != set(codes):
+                raise RequestError("missing", f"expected one list for {name!r}, got {[*earlier]} and {[*codes]}")
+        return matched
 
 
 class ModelRequest:
@@ -138,10 +153,6 @@ class ModelRequest:
         They are not taken for identifiers. An option that is not set may be listed as None.
         """
         return []
-
-    def name_category_option(self, sites: Sites, name: str) -> str:
-        """Return the option by which the user says that a column holds codes, and no identifiers of persons."""
-        return "--person ''"
 
     def check(self, scope: Scope) -> None:
         """Raise RequestError if fields contradict each other, before any data are read."""
@@ -233,3 +244,12 @@ class ModelRequest:
         For example, a regression without noise should, so that it equals a fit on the pooled rows of all sites.
         """
         return False
+
+
+def apply_answer(request: ModelRequest, scope: Scope, answer: Answer) -> tuple[ModelRequest, Scope]:
+    """Return the request and the scope as if the answer had been given as an option."""
+    lists = {"missing": (*scope.missing, (answer.value, answer.codes)), "same_units": (*scope.same_units, answer.value)}
+    change: dict[str, Any] = {str(answer.field): lists.get(str(answer.field), answer.value)}
+    if answer.field in vars(scope):
+        return request, replace(scope, **change)
+    return replace(request, **change), scope  # type: ignore[type-var]

@@ -111,8 +111,8 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     if model_table.version != table.version:
         problem = f"the model to validate reads cells by a retired method (table.version = {model_table.version})"
         raise TaskError(f"{problem}: validate it with fedbucket {LAST_RELEASE}, or train it again")
-    agreed_columns = _select_readings(table)
-    fitted_columns = _select_readings(model_table)
+    agreed_columns = _select_readings(table, model_table)
+    fitted_columns = _select_readings(model_table, model_table)
     agreed_outcome = agreed_columns.get(model_table.target)
     fitted_outcome = fitted_columns[model_table.target]
     if isinstance(agreed_outcome, Numeric) and isinstance(fitted_outcome, Numeric):
@@ -299,10 +299,13 @@ def _evaluate_steps(steps: Steps, values: Floats, below: float) -> Floats:
     return np.array([below, *heights])[steps_reached]
 
 
-def _select_readings(table: Table) -> dict[str, Numeric | Category | Date]:
-    """Return the columns without the settings that change no value: their labels, and a confirmed unit."""
+def _select_readings(table: Table, fitted: Table) -> dict[str, Numeric | Category | Date]:
+    """Return the columns without their labels, a confirmed unit, and the missing codes that `fitted` lacks."""
     columns = dict(table.without_labels().columns)
     for name, column in columns.items():
         if isinstance(column, Numeric):
             columns[name] = column.model_copy(update={"same_unit": False})
+        if name in fitted.columns:  # the new rows may have further codes
+            codes = tuple(code for code in fitted.columns[name].missing_codes if code in column.missing_codes)
+            columns[name] = columns[name].model_copy(update={"missing_codes": codes})
     return columns

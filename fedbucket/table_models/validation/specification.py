@@ -13,10 +13,11 @@ from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.current_methods import with_current_table
 from fedbucket.protocol.settings.tables.validation import Score
+from fedbucket.protocol.weights.layout import layout_of
 from fedbucket.table_models.proposals.schema import build_table
 from fedbucket.table_models.validation.predictions import NO_BASELINE_HAZARD, check_model, load_model
 from fedbucket.tables.formats.normalising import level_key, match_name
-from fedbucket.tables.schema.levels import refuse_censoring_flag
+from fedbucket.tables.schema.levels import require_event
 
 SHARED_SETTINGS = {"task", "target", "person", "noun", "include", "columns"}
 """The settings that a validation inherits from the table that it is derived from."""
@@ -104,6 +105,7 @@ def table_for_model(
         "kind": model_table.model,
         "sha256": sha256(request.model),
         "size": len(request.model),
+        "study": layout_of(request.model).metadata.get("federation"),
         "trained_at": request.trained_at,
         "required": model.required_inputs,
     }
@@ -133,8 +135,8 @@ def table_for_predictions(request: ValidationSpecification, content: dict[str, A
     columns = content["columns"]
     _, _, event_level = (request.event or "").partition("=")
     levels = columns[content["target"]].get("levels", ())
-    if request.time and not event_level:
-        refuse_censoring_flag(content["target"], levels)
+    if request.time and not event_level and len(levels) == 2:
+        require_event(content["target"], levels, columns[content["target"]].get("level_labels", {}))
     event = _match_level(event_level, levels)
     score = _match_levels(request.score, columns) if request.score else None
     section = {"column": request.column, "time": request.time, "event": event or None, "score": score}

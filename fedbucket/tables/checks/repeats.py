@@ -115,7 +115,7 @@ def find_repeats(
     # Look up the header in itself, to leave out the names that occur more than once.
     header_positions = locate_columns(header, header, source.declared)
     unique_names = [name for name, indices in header_positions.items() if len(indices) == 1]
-    study_variables = {name for name in name_in_file.values() if not _has_identifier_name(name)}
+    study_variables = {name for name in name_in_file.values() if not has_identifier_name(name)}
     candidates = [name for name in unique_names if name != unit_column and name not in study_variables]
     candidates = [name for name in candidates if name in wanted_by_file_name]
     if not candidates:
@@ -153,34 +153,9 @@ def ends_in_id(column: str) -> bool:
     return column.lower().endswith("id")
 
 
-def find_sorted_identifiers(source: Source, names: Sequence[str]) -> list[str]:
-    """Return the columns of whole numbers by which the first rows are sorted, and which are identifiers.
-
-    The evidence is a name such as "family", or an attribute that the rows with one value share.
-    """
-    candidates = [name for name in names if not _names_other_numbers(name)]
-    if not candidates:
-        return []
-    header = read_names(source)
-    leading = [name for name in header if header.count(name) == 1][:_ATTRIBUTE_COLUMNS]
-    block = next(read_raw(source, candidates), None)
-    if block is None:
-        return []
-    ascending = {}
-    for name in candidates:
-        cells = _keep_whole_numbers(_list_keys(block.columns[name], source))
-        numbers = [int(cell) for cell in cells if cell]
-        if len(set(numbers)) >= _MANY_VALUES and numbers == sorted(numbers):
-            ascending[name] = cells
-    if not ascending:
-        return []
-    block = next(read_raw(source, leading))
-    attributes = [block.columns[name].distinct()[1] for name in leading]
-    return [
-        name
-        for name, cells in ascending.items()
-        if _RELATIVES.fullmatch(name) or _has_constant_attribute(cells, attributes)
-    ]
+def names_time(column: str) -> bool:
+    """Return whether a column's name suggests dates or periods, such as "week"."""
+    return _TIMES.fullmatch(column) is not None
 
 
 def _name_in_file(header: Sequence[str], names: Sequence[str], declared: FileFormat) -> dict[str, str]:
@@ -191,7 +166,7 @@ def _name_in_file(header: Sequence[str], names: Sequence[str], declared: FileFor
 
 def _names_other_numbers(column: str) -> bool:
     """Return whether a column's name suggests codes, places or times, which repeat like identifiers."""
-    return names_code_system(column) or bool(_PLACES.search(column) or _TIMES.fullmatch(column))
+    return names_code_system(column) or bool(_PLACES.search(column)) or names_time(column)
 
 
 def _keep_whole_numbers(cells: Sequence[str]) -> list[str]:
@@ -272,7 +247,8 @@ def _drop_units(pairs: Tally, source: Source) -> Tally:
     return identifiers
 
 
-def _has_identifier_name(column: str) -> bool:
+def has_identifier_name(column: str) -> bool:
+    """Return whether a name suggests the identifier of a person, a relative or anything else."""
     if names_person(column) or is_identifier_name(column):
         return True
     return _RELATIVES.fullmatch(column) is not None
@@ -318,7 +294,7 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
     is_spread = max(counts.values(), default=0) <= counts.total() / 4  # no single value dominates
     are_short = all(len(text) <= _MAX_IDENTIFIER_LENGTH for text in counts)
     has_identifier_form = is_spread and are_short and not _names_other_numbers(name)
-    return _has_identifier_name(name) or has_identifier_form
+    return has_identifier_name(name) or has_identifier_form
 
 
 def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
@@ -336,7 +312,7 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
     is_plain_category = num_values < _MANY_VALUES and num_values**2 < counts.total()
     if is_plain_category:
         return False
-    if _has_identifier_name(name):
+    if has_identifier_name(name):
         return True
     sample = list(counts)[:_SAMPLED_VALUES]
     if _are_mostly(sample, _DATE.fullmatch):

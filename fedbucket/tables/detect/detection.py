@@ -405,7 +405,7 @@ def _note_missing_codes(detection: Detection, name: str, agreed_codes: Sequence[
     numbers = read_numbers(detection, name)
     for code in agreed_codes:
         del numbers[parse_number(code)]
-    detection.codes[name] = find_missing_codes(numbers)
+    detection.codes[name] = [] if detection.declared.column(name).has_no_codes else find_missing_codes(numbers)
     codes = [f'"{code:.15g}"' for code in detection.codes[name]]
     if codes:
         detection.notes[name] = (

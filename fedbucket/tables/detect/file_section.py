@@ -53,6 +53,9 @@ def format_declaration(declared: FileFormat, *, has_fixed_codes: bool = False) -
     if has_fixed_codes:
         content["fixed_codes"] = True
     columns = content.pop("columns", {})
+    for name in columns:
+        if declared.columns[name].has_no_codes:
+            columns[name]["missing"] = []
     sections = {"[file]": content}
     sections |= {column_heading(name): settings for name, settings in columns.items()}
 

@@ -192,8 +192,9 @@ class Survey:
         """Count a column's codes for a missing value as empty cells, and return how many there are."""
         counts = self.values[name]
         rows = sum(counts.pop(text) for text in list(counts) if is_code(text))
-        rows = max(rows, 1)  # a sample may have missed the codes
-        counts[""] += rows
+        if name in self.sampled:  # a sample may have missed the codes
+            rows = max(rows, 1)
+        counts.update({"": rows} if rows else {})
         self.nines[name] = {text for text in self.nines.get(name, ()) if not is_code(text)}
         self._present.pop(name, None)
         return rows

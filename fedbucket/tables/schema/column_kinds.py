@@ -17,8 +17,10 @@ from typing import Any
 
 from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.blocks.tally import find_quantiles
+from fedbucket.tables.checks.repeats import names_time
 from fedbucket.tables.formats.cells import cell_to_day, cell_to_number, is_identifier_name
 from fedbucket.tables.formats.reading import default_column_name
+from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
 from fedbucket.tables.schema.persons import (
     are_measurements,
     count_persons,
@@ -137,7 +139,7 @@ def propose_input(
     if identifier_reason:
         return identifier_reason
     missing_setting = {"missing": "column"} if counts.absent else {}  # adds an indicator column for missing values
-    if _is_row_number(counts, files, sampled_from):
+    if not is_variable and not names_time(name) and _is_row_number(counts, files, sampled_from):
         return ROW_NUMBER
     if not is_coded:
         number_range = find_number_range(counts)
@@ -187,6 +189,9 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
 
 def list_levels(counts: ValueCounts, is_requested: bool) -> list[str]:
     """Return the levels that may be published. Unless the user has named the column, only the most frequent count."""
+    truths = [BOOLEAN_BY_SPELLING.get(text.lower()) for text in counts.words]
+    if len(truths) == 2 and set(truths) == {False, True}:  # yes and no identify nobody, however rare one of them is
+        return sorted({*counts.common(), *counts.words})
     max_levels = None if is_requested else MAX_LEVELS
     frequent = dict(counts.words.most_common(max_levels))
     candidates = {"", *frequent}  # "" stands for missing cells

@@ -6,12 +6,12 @@ with which the other levels are compared, such as "placebo". Both are chosen whe
 
 import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
-from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.formats.normalising import code_key, fold_text, level_key, parse_number
+from fedbucket.tables.schema.questions import Answer, OpenQuestions, Question
 
 _EVENTS = re.compile(
     r"1|yes|y|true|ja|oui|s[ií]|sim|cases?|dead|deaths?|died|deceased|expired|fatal|killed|event|pos(itive)?|present"
@@ -73,15 +73,22 @@ def may_flag_censoring(name: str, levels: Sequence[str]) -> bool:
     return is_flag and _WITHOUT_EVENT.search(spaced.lower()) is not None
 
 
-def refuse_censoring_flag(name: str, levels: Sequence[str]) -> None:
-    """Raise RequestError if the event's level cannot be guessed, because the column may flag censoring."""
-    if may_flag_censoring(name, levels):
-        unset, flagged = put_last(levels, find_event(levels))
-        raise RequestError(
-            "event",
-            f"by its name, {name!r} may mark censored rows. Give the event's level: {name}={unset} if {flagged} means "
-            f"censored, or {name}={flagged} if it means the event",
-        )
+def ask_event(field: str, name: str, levels: Sequence[str], notes: Mapping[str, str]) -> Question:
+    """Return the question which of two levels is the event. `levels` has the likelier one first."""
+    first, second = (f"{level!r} ({notes[level]})" if level in notes else repr(level) for level in levels)
+    hint = " By its name, it may mark censored rows." if may_flag_censoring(name, levels) else ""
+    answers = [Answer(repr(level), field, f"{name}={level}") for level in levels]
+    return Question(name, f"{name!r} has {first} and {second}.{hint} Which is the event?", answers)
+
+
+def require_event(name: str, levels: Sequence[str], labels: Mapping[str, str]) -> str:
+    """Return which of a survival model's two levels is the event; raises OpenQuestions unless the names show it."""
+    meanings = [labels.get(level, level) for level in levels]
+    event = find_event(meanings)
+    if event is not None and not may_flag_censoring(name, meanings):
+        return levels[meanings.index(event)]
+    first_is_likelier = event == meanings[1]  # a flag of censoring. Otherwise, 2 is the event in R's coding 1/2
+    raise OpenQuestions([ask_event("event", name, levels if first_is_likelier else levels[::-1], labels)])
 
 
 def find_baseline(levels: Sequence[str]) -> str | None:

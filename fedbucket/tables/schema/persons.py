@@ -33,7 +33,7 @@ _HAS_LETTER = "(?=.*[A-Za-z])"
 _HAS_FOUR_DIGITS = r"(?=(.*\d){4})"  # or more
 _CODE = re.compile(rf"{_HAS_LETTER}{_HAS_FOUR_DIGITS}[\w-]+")  # such as P-00417
 _ID_WITH_SUFFIX = r"id[\W_]?(nr|no|num|number|code)"  # such as id_no
-_BARE_ID = re.compile(f"(?i)u?id|nr|{_ID_WITH_SUFFIX}")  # does not say what is identified
+BARE_ID = re.compile(f"(?i)u?id|nr|{_ID_WITH_SUFFIX}")  # does not say what is identified
 _MIN_PERSONS = 10  # the minimum number of distinct values in a person column
 _MIN_ROWS_PER_LEVEL = 12  # on average; a column with few values and this many rows each is a category
 MIN_IDENTIFIERS = 30  # the minimum number of distinct identifiers if the column's name does not mention a person
@@ -188,7 +188,7 @@ def _looks_like_person_ids(column: str, values: Sequence[str]) -> bool:
     """Return whether a column has many distinct values, and is either named just "id" or the like, or holds codes."""
     if len(values) < MIN_IDENTIFIERS:
         return False
-    return _BARE_ID.fullmatch(column) is not None or _are_codes(values)
+    return BARE_ID.fullmatch(column) is not None or _are_codes(values)
 
 
 def _are_codes(values: Sequence[str]) -> bool:

@@ -5,6 +5,7 @@ which `words` maps each distinct value to its number of rows. A category's value
 *event* is the class whose risk a two-class model predicts.
 """
 
+import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,6 +16,7 @@ from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.tables.models import SUM_MODELS
+from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.formats.reading import default_column_name
 from fedbucket.tables.formats.sources import read_names
 from fedbucket.tables.schema.column_kinds import (
@@ -75,7 +77,7 @@ class SchemaProposal:
         codes: by input, its levels with the most frequent first. This covers only the categories that the user named
             and that have more than `MAX_LEVELS` values. If the model would be too large, the rarest are dropped later.
         surplus_levels: for each input, the number of frequent levels left out because it has more than `MAX_LEVELS`.
-        is_count: whether the target's few small integers are treated as a numeric count instead of as classes.
+        is_count: whether the target's few integers are treated as numbers instead of as classes.
         has_rare_event: whether the event was chosen for being the rarer class.
         class_rows: the number of included rows in each class of the target, once the files have been checked.
         lost_codes: the codes that count as missing, although the dictionary does not declare that.
@@ -258,7 +260,7 @@ def _list_omitted_classes(classes: Sequence[str], counts: ValueCounts) -> Sequen
 def _propose_target_column(
     sites: Sites, target: str, counts: ValueCounts, task: str | None, *, is_prediction: bool
 ) -> tuple[dict[str, Any], bool]:
-    """Return the target's settings, and whether its few small integers were taken for a count instead of classes."""
+    """Return the target's settings, and whether its few integers were taken for numbers instead of classes."""
     first_file = Path(sites.files[0])
     duration = propose_duration(sites, target, counts)  # None unless the files store it with a duration type
     if duration is not None:
@@ -266,8 +268,11 @@ def _propose_target_column(
         return duration, False
     column = propose_target(first_file, target, counts, task)
     has_guessed_classes = task is None and "levels" in column
-    may_be_count = is_prediction and has_guessed_classes and not sites.is_category(target)
-    if may_be_count and is_count(target, counts):
+    if not has_guessed_classes or sites.is_category(target):
+        return column, False
+    are_numbers = not any(math.isnan(cell_to_number(text)) for text in counts.words)
+    loses_rows = bool(counts.words.keys() - column["levels"])
+    if (are_numbers and loses_rows) or (is_prediction and is_count(target, counts)):
         return propose_target(first_file, target, counts, task="regression"), True
     return column, False
 

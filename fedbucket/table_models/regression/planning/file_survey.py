@@ -47,7 +47,8 @@ def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0)
             )
         if rows:
             raise TaskError(
-                f"{file}: expected {expected} in {name!r}, got {example!r} ({rows} rows): correct these cells"
+                f"{file}: expected {expected} in {name!r}, got {example!r} ({rows} rows): correct these cells, or "
+                "name a code for a missing value with --missing"
             )
 
 

@@ -64,9 +64,8 @@ from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.dictionaries.proposal import propose_schema
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.inclusion import parse_criteria
-from fedbucket.tables.schema.codes import find_most_frequent_level, find_numeric_codes
+from fedbucket.tables.schema.codes import find_numeric_codes
 from fedbucket.tables.schema.column_options import split_level
-from fedbucket.tables.schema.persons import names_person
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts, propose
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import count
@@ -138,15 +137,9 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
     def list_variables(self, names: Collection[str]) -> list[str | None]:
         request = self.matched_with(names)
         factors = [factor for pair in request.interactions for factor in pair.split(":")]
-        listed = [source_column(term, names) for term in (*request.inputs, *factors)]
-        columns = [name for name in listed if not names_person(name)]
-        columns.append(source_column(request.main_input or "", names))
+        columns = [source_column(term, names) for term in (*request.inputs, *factors, request.main_input or "")]
         columns += [split_level(reference, names)[0] for reference in request.references]
         return [*columns, request.group, request.time, request.exposure]
-
-    def name_category_option(self, sites: Sites, name: str) -> str:
-        reference = f"{name}={find_most_frequent_level(sites, name)}"
-        return f"--reference {shell.quote(reference)}"
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         if self.follow_up is not None:
@@ -285,7 +278,8 @@ def propose_regression(
 
     categories = _list_required_categories(sites, request)
     # Start from the columns that a prediction model would get, and adapt them to a regression.
-    proposal = propose(sites, event_column or target, DEFAULT_MODEL, person, categories)
+    task = "classification" if event_level or request.family == "binomial" else None
+    proposal = propose(sites, event_column or target, DEFAULT_MODEL, person, categories, task)
     content = _adapt_files(sites, proposal.table, request, levels)
     ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
     person_reason = {proposal.table.person: "identifies a person: leave it out"} if proposal.table.person else {}

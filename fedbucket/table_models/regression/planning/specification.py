@@ -20,7 +20,7 @@ from fedbucket.table_models.proposals.schema import build_table
 from fedbucket.tables.formats.cells import cell_to_level
 from fedbucket.tables.rows.inclusion import parse_criteria, with_criteria
 from fedbucket.tables.schema.column_options import match_leading_name, match_term, split_level
-from fedbucket.tables.schema.levels import find_event, refuse_censoring_flag
+from fedbucket.tables.schema.levels import require_event
 
 _SINGLE_LEVEL_REASON = "has only one listed level, so there is nothing to compare it with"
 _SETTINGS_WITHOUT_REQUEST_FIELD = ("version", "ties")
@@ -164,19 +164,13 @@ def _specify_survival(
     content: dict[str, Any], request: RegressionSpecification, names: Collection[str]
 ) -> dict[str, Any]:
     target, level = split_level(request.event or "", names)
-    levels = content["columns"][content["target"]].get("levels", ())
+    outcome = content["columns"][content["target"]]
+    levels = outcome.get("levels", ())
+    labels = outcome.get("level_labels", {})
     if len(levels) != 2:
         raise RequestError("event", f"expected a category with two levels, and {target!r} has {len(levels)}")
-    event = _guess_event(target, levels) if level is None else cell_to_level(level)
+    event = require_event(target, levels, labels) if level is None else cell_to_level(level)
     return {"time": request.time, "event": event, "group": request.group, "grid": list(request.grid)}
-
-
-def _guess_event(name: str, levels: Sequence[str]) -> str:
-    refuse_censoring_flag(name, levels)
-    event = find_event(levels)
-    if event is not None:
-        return event
-    raise RequestError("event", f"which of {levels[0]!r} and {levels[1]!r} is the event? Give it as {name}=LEVEL")
 
 
 def _specify_glm(content: dict[str, Any], request: RegressionSpecification) -> dict[str, Any]:

@@ -20,8 +20,7 @@ from fedbucket.studies.create.protection import DEFAULT_EPSILON
 from fedbucket.studies.create.templates import TEMPLATES
 from fedbucket.studies.create.trial_sites import OneTable, SiteData
 from fedbucket.studies.members.shared_tables import open_dictionary
-from fedbucket.studies.propose.preparation import FromDictionary, FromFiles, prepare_study
-from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.studies.propose.preparation import FromDictionary, FromFiles
 from fedbucket.table_models.proposals.defaults import LARGEST_EPSILON
 from fedbucket.table_models.proposals.prediction import DEFAULT_MODEL
 from fedbucket.table_models.proposals.request import Scope
@@ -31,6 +30,7 @@ from fedbucket.ui.cli.brief import echo_lines
 from fedbucket.ui.cli.file_options import SHEET, SKIP_ROW
 from fedbucket.ui.cli.new_overview import DESCRIPTION, OVERVIEW
 from fedbucket.ui.cli.sections import SectionedCommand
+from fedbucket.ui.cli.study.new_questions import prepare_asking
 from fedbucket.ui.cli.study.new_text import format_deployed_study, format_table_study, format_task_study
 from fedbucket.ui.cli.study.new_training import TRAINING_FLAGS, TRAINING_OPTIONS, parse_clients, read_study_options
 from fedbucket.ui.cli.study.new_weights import WEIGHT_OPTIONS, check_weight_options, create_from_weights
@@ -54,6 +54,7 @@ _FLAGS = {  # maps each field of a request to the flag that sets it, for error m
     "labels": "--label",
     "units": "--unit",
     "same_units": "--same-unit",
+    "missing": "--missing",
     "masked": "--secure-aggregation",
     **TRAINING_FLAGS,
 }
@@ -109,7 +110,13 @@ _DATA = [
         ["--same-unit", "same_units"],
         multiple=True,
         metavar="COLUMN",
-        help="Confirm that all sites use one unit, although their values differ eightfold. Repeatable.",
+        help="Confirm that all sites use one unit, although their values differ. Repeatable.",
+    ),
+    click.Option(
+        ["--missing"],
+        multiple=True,
+        metavar="COLUMN=CODES",
+        help="All of a column's codes for a missing value, as in age=-9,99, or age= for none. Repeatable.",
     ),
 ]
 _WITHOUT_ROWS = [
@@ -238,7 +245,7 @@ def command(
         return
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun, same_units])
-    needs_tables = has_table_options or not study_kind.is_default
+    needs_tables = has_table_options or bool(options["missing"]) or not study_kind.is_default
     values = click.get_current_context().params
     _check_source_options(values, needs_tables)
     if not first and (values["sheets"] or values["skip_rows"]):
@@ -258,11 +265,11 @@ def command(
                 noun=noun,
                 task=task,
                 same_units=same_units,
+                missing=[_parse_codes(text) for text in options["missing"]],
             )
             basis = _choose_basis(values, study_options)
             request = study_kind.build_request(scope, find_fitted_model)
-            study_request = StudyRequest(analysis=request, scope=scope, masked=masked)
-            prepared = prepare_study(basis, study_request)
+            prepared, request = prepare_asking(basis, request, scope, masked)
             assert prepared.trial is not None, "a study that is prepared from files has a folder to write"
             prepared.trial.write()
             offered_table = basis.dictionary.table if isinstance(basis, FromDictionary) else None
@@ -346,6 +353,13 @@ def _choose_tables(files: list[Path | str], site_column: str | None, sites: int 
     if len(files) > 1:
         raise click.UsageError(f"--site-column and --sites divide one table, got {len(files)}: each is a site already")
     return OneTable(files[0], site_column, sites)
+
+
+def _parse_codes(text: str) -> tuple[str, list[str]]:
+    column, equals, codes = text.rpartition("=")
+    if not equals:
+        raise click.UsageError(f"--missing: expected COLUMN=CODES, or COLUMN= for none, got {text!r}")
+    return column.strip(), [code.strip() for code in codes.split(",") if code.strip()]
 
 
 def _parse_column_texts(flag: str, pairs: tuple[str, ...]) -> dict[str, str]:

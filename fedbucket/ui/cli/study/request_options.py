@@ -18,6 +18,7 @@ from fedbucket.protocol.visible import escape_invisible
 from fedbucket.table_models.proposals.choice import list_request_classes, request_named
 from fedbucket.table_models.proposals.options import FindModel, Option
 from fedbucket.table_models.proposals.request import ModelRequest, Scope
+from fedbucket.tables.schema.questions import OpenQuestions
 
 REQUEST_CLASSES = list_request_classes()
 _ALL_OPTIONS = [option for kind in REQUEST_CLASSES for option in (*kind.options, *kind.study_options)]
@@ -71,6 +72,8 @@ class Choice:
         """Replace a RequestError by an error that names this command's flags."""
         try:
             yield
+        except OpenQuestions:
+            raise
         except RequestError as error:
             raise FedbucketError(self._describe_error(error)) from error
 
