@@ -30,10 +30,11 @@ from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.tables.schema.sites import Sites
 
 _INSTITUTION = re.compile(
-    r"(?i)school|class|universit|hospital|clinic|ward|cent(er|re)|site|firm|compan|store|team|country|county|state|city"
+    r"(?i)school|^sch_?id|class|universit|hospital|clinic|ward|cent(er|re)|site|firm|compan|store|team|country|county|state|city"
     r"|town|region|district|village|surgeon|doctor|physician|provider|nurse|teacher"
 )
 _PERSONAL = re.compile(r"(?i)sex|gender|male|race|ethnic|black|birth|educ|(^|[\W_])age")
+_MIN_VALUES = 10  # a column with fewer distinct values may well be a category
 _ATTRIBUTE_COLUMNS = 50  # attributes are sought among this many leading columns
 _COMPARED_ROWS = 20_000  # about; of larger files, the rows of some identifiers are compared
 _MIN_CHANCE_CHANGES = 8  # by chance, an attribute must be expected to change this often between an identifier's rows
@@ -52,19 +53,31 @@ def settle_person(sites: Sites, target: str | None) -> tuple[str | None, list[Qu
         return None, []
 
     for persons in [guessed] if guessed and is_named else _list_identifiers(sites, names, guessed):
-        name = persons.column
-        attributes = _find_attributes(sites, persons)
-        is_named = names_person(name) or BARE_ID.fullmatch(name) is not None
-        are_words = not any(re.search(r"\d", text) for texts in sites.values(name) for text in texts)  # school subjects
-        if attributes and is_named and not are_words and name not in sites.variables:
-            return name, []
-        personal = [attribute for attribute in attributes if _PERSONAL.search(attribute)]
-        if attributes:
-            is_likely = bool(personal) or (not are_words and (has_identifier_name(name) or ends_in_id(name)))
-            return "", [_ask(persons, f"which agree in {(personal or attributes)[0]!r}", is_likely=is_likely)]
-        if is_named:
-            return "", [_ask(persons, "which share no attribute such as sex", is_likely=not are_words)]
+        if verdict := _judge(sites, persons):
+            return verdict
     return unique, []
+
+
+def _judge(sites: Sites, persons: Persons) -> tuple[str, list[Question]] | None:
+    """Return a column of repeated identifiers as the person, or with a question; None without enough evidence."""
+    name = persons.column
+    texts = max(sites.values(name), key=len)
+    are_words = sum(re.search(r"\d", text) is None for text in texts) > len(texts) / 2  # such as school subjects
+    is_named = names_person(name) or BARE_ID.fullmatch(name) is not None
+    has_id_name = is_named or has_identifier_name(name) or ends_in_id(name)
+    attributes = _find_attributes(sites, persons)
+    if attributes and is_named and not are_words and len(texts) >= _MIN_VALUES and name not in sites.variables:
+        return name, []
+
+    personal = [other for other in attributes if _PERSONAL.search(other)]
+    if are_words and not is_named:  # a product's name has attributes too
+        attributes = personal
+    elif not has_id_name:  # an amount determines its own logarithm
+        attributes = personal or [other for other in attributes if max(map(len, sites.values(other))) <= _MIN_VALUES]
+    if not attributes and not is_named:
+        return None
+    evidence = f"agree in {(personal or attributes)[0]!r}" if attributes else "share no attribute such as sex"
+    return "", [_ask(persons, f"which {evidence}", is_likely=bool(personal) or (has_id_name and not are_words))]
 
 
 def warn_of_named_identifier(table: Table, sites: Sites) -> Iterator[Notice]:
@@ -94,7 +107,8 @@ def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | Non
     found = {name for name in candidates if has_identifier_name(name) and not name.lower().endswith("number")}
     if candidates:  # that search reads every column, so it takes one file
         found.update(repeat.column for repeat in find_repeats(_find_largest(sites), None, only=candidates))
-    counted = [count_persons(sites.sources, name) for name in candidates if name in found]
+    found.update(name for name in names if names_person(name) and _has_several_numbers(sites, name))
+    counted = [count_persons(sites.sources, name) for name in names if name in found]
     repeated = [persons for persons in filter(None, [*counted, guessed]) if persons.most_rows > 1]
 
     def rank(persons: Persons) -> tuple[bool, bool, int]:
@@ -140,6 +154,11 @@ def _has_many_whole_values(sites: Sites, name: str) -> bool:
     by_file = sites.values(name)
     most_texts = max(by_file, key=len)
     return sum(map(len, by_file)) >= MIN_IDENTIFIERS and not are_measurements(most_texts)
+
+
+def _has_several_numbers(sites: Sites, name: str) -> bool:
+    numbers = set().union(*sites.read_numbers(name))
+    return len(numbers) >= _MIN_VALUES / 2 and not are_measurements(map(str, numbers))
 
 
 def _find_largest(sites: Sites) -> Source:

@@ -37,6 +37,7 @@ from fedbucket.tables.schema.labelled_columns import without_non_answers
 from fedbucket.tables.schema.levels import arrange_levels, find_event, put_last
 from fedbucket.tables.schema.lost_codes import LabelsByColumn
 from fedbucket.tables.schema.persons import Persons, find_persons
+from fedbucket.tables.schema.print_layout import NAMED_ONCE, is_named_once, refuse_label_rows
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import find_rare_class, is_count
 from fedbucket.tables.schema.value_counts import MAX_LEVELS, MIN_PERSONS, ValueCounts, count_values, needs_recount
@@ -369,7 +370,7 @@ def _propose_inputs(
             sites, name, value_counts, is_coded=name in categories, is_requested=name in requested
         )
         if isinstance(proposed, str):
-            ignored[name] = proposed
+            ignored[name] = NAMED_ONCE if is_named_once(sites, name) else proposed
         elif proposed["kind"] == "date":
             features[name] = proposed | find_shared_format(sites, name)
         else:
@@ -450,6 +451,7 @@ def _require_common_columns(sites: Sites) -> list[str]:
             f"{[name[:_MAX_NAME_LENGTH] for name in sites.names]}"
         )
     if len(sites.names) < 2:
+        refuse_label_rows(sites)
         listed = []
         for label, source in zip(sites.labels, sites.sources, strict=True):
             names = [repr(name[:_MAX_NAME_LENGTH]) for name in read_names(source)]
