@@ -55,6 +55,7 @@ def new_from_model(
     scores: Iterable[str] | None = None,
     columns: Iterable[str | int] | None = None,
     classes: Iterable[str | int] | None = None,
+    pretrained: bool | str | Sequence[str] | None = None,
 ) -> Path:
     """Create a study for the sites' own training scripts, and return its federation.toml.
 
@@ -74,12 +75,13 @@ def new_from_model(
         learning_rate: the first rate of the coordinator's optimizer or, with `local_epochs`, of the sites'. By default,
             it is smaller for pretrained weights.
         clip_norm: a fixed bound on an example's gradient. By default, the study tunes it, and the learning rates.
-        loss: the sites' loss. It changes no setting. It chooses the warnings, and shows whether targets need a scale.
+        loss: the sites' loss. It changes no setting, but chooses the warnings and a regression's extra rounds.
         self_tuning: False fixes the clip norm and the rate. By default, it is on from 20 rounds, without `clip_norm`.
         private_score: let the last four rounds score the final model privately, on the `held_out` of `Round.train`.
         scores: the names of your own private scores, instead of accuracy or AUC. A dict of their functions serves too.
         columns: the names of the inputs, in the model's order. Sites select a data frame's columns by them.
         classes: the names of the classes, in the order of their labels. All parties see both lists, without noise.
+        pretrained: True, False, or the names of the pretrained tensors or layers. By default, their values decide.
 
     Raises:
         FedbucketError: the folder exists, a setting is invalid, or the model cannot be trained privately.
@@ -108,6 +110,7 @@ def new_from_model(
         untrained=[untrained] if isinstance(untrained, str) else list(untrained),
         columns=read_names("columns", columns),
         class_names=read_names("classes", classes),
+        pretrained=pretrained,
     )
     with wrap_user_errors():
         settings, notices = write_script_study(folder, request, model, loss)

@@ -106,7 +106,12 @@ def evaluate_joining(
         measures |= _name_scores(personalized, "personalized", federated)
 
     allowance = Allowance((1 - _PERSONALIZING_SHARE) * local_only.seconds)
-    setup = RivalSetup(baseline_training_settings(local_only.settings, [client.id]), device, local_only.initial)
+    setup = RivalSetup(
+        baseline_training_settings(local_only.settings, [client.id]),
+        device,
+        local_only.initial,
+        pretrained=local_only.settings.strategy.pretrained,
+    )
     try:
         rival, ran_out_of_time = train_rival(task, local_only.examples, allowance, setup)
         local = score_module(task, rival, held_out, device)

@@ -124,6 +124,11 @@ def list_input_layers(names: Collection[str]) -> list[str]:
     return [layer for layer in list_scaling_layers(names) if not is_for_targets(layer)]
 
 
+def has_target_scaling(weights: Mapping[str, NDArray[Any]]) -> bool:
+    """Return whether a model has a layer for targets that no first look has found needless."""
+    return bool(list_added_layers(drop_idle_layers(weights, is_fitting=True), TARGET_SCALING))
+
+
 def drop_idle_layers(weights: Mapping[str, NDArray[Any]], *, is_fitting: bool = False) -> dict[str, NDArray[Any]]:
     """Return the weights without the optional layers that are unused or, unless a round `is_fitting` them, unfitted."""
     idle_statuses = {Status.UNUSED} if is_fitting else {Status.UNUSED, Status.UNFITTED}

@@ -24,7 +24,7 @@ from fedbucket.aggregator.strategies.tuning.clip_control import round_figure
 from fedbucket.aggregator.strategies.tuning.growing_rates import GrowingRates, Progress, schedule_rates, slow_growth
 from fedbucket.protocol.centres import CentredLayer
 from fedbucket.protocol.clipping import read_clipping
-from fedbucket.protocol.settings.private_score import count_training_rounds
+from fedbucket.protocol.level import count_step_rounds
 from fedbucket.protocol.tuning_record import TensorRates, read_tuning_record
 from fedbucket.protocol.weights.file import Piece, read_all, stripes
 
@@ -70,7 +70,7 @@ def adapt_rates(
     inputs: Inputs, growing: GrowingRates, progress: Progress, stored: TensorRates, layers: Sequence[CentredLayer]
 ) -> tuple[CentredSteps, TensorRates]:
     """Return the round's optimizer, which replaces the rates of `growing`, and the rates for the next model."""
-    rounds = count_training_rounds(inputs.settings)
+    rounds = count_step_rounds(inputs.settings, inputs.model.layout)
     schedule = schedule_rates(int(inputs.model.layout.metadata["round"]), rounds)
     pace = slow_growth(rounds)
     preview = _preview_step(inputs, growing, layers)

@@ -82,7 +82,7 @@ def slow_growth(rounds: int) -> float:
 
 def schedule_rates(round_: int, rounds: int) -> float:
     """Return the factor on all rates of a round."""
-    remaining_share = 1 - round_ / rounds
+    remaining_share = max(0, 1 - round_ / rounds)  # void rounds can delay the level rounds
     return min(1, remaining_share / _DECAY_SHARE)
 
 

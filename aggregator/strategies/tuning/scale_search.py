@@ -27,11 +27,13 @@ from fedbucket.protocol.added_scaling import (
     FirstLook,
     ScaleQuery,
     Size,
+    has_target_scaling,
     is_for_targets,
     is_needed,
     list_added_layers,
 )
 from fedbucket.protocol.clipping import PHASE
+from fedbucket.protocol.level import LEVEL, read_level
 from fedbucket.protocol.scale_plan import start_next_search
 from fedbucket.protocol.scales import BINS, SCALES, Column, ScaleSearch, StandardizeTensors, Status, list_scaling_layers
 from fedbucket.protocol.settings.private_score import count_training_rounds
@@ -83,6 +85,9 @@ def plan_scale_round(inputs: Inputs, query: ScaleQuery, idle_optimizer: Optimize
     metadata = {SCALES: "", PHASE: ""}
     if search is not None:
         metadata = {SCALES: search.model_copy(update={"version": query.version}).model_dump_json()}
+    level = read_level(inputs.model.layout.metadata)
+    if level is not None and level.is_tentative and not has_target_scaling(buffers):
+        metadata[LEVEL] = ""
     step = idle_optimizer.step if idle_optimizer else None  # it passes on the new values of buffers
     rule = Rule(partial(_replace_buffers, inputs.model, buffers), STRIPE_ELEMENTS, step)
     return AggregationPlan(rule, optimizer=idle_optimizer, metadata=metadata, takes_step=False)

@@ -3,7 +3,7 @@
 The first round that is not void yields a histogram of the gradients' norms, and takes no step. Each later round takes
 a step (`growing_rates`) and adjusts the clip norm (`clip_control`). All of this post-processes noised releases.
 A model with scaling layers first has the rounds of `scale_search`. Centred layers and pretrained weights are stepped by
-`adaptive_rates`. With `metrics.private_score`, the last rounds are those of `scoring_rounds`.
+`adaptive_rates`. A regression then has `level_rounds`, and `metrics.private_score` ends with `scoring_rounds`.
 """
 
 import math
@@ -21,6 +21,7 @@ from fedbucket.aggregator.strategies.tuning.growing_rates import (
     with_growing_rates,
     without_step,
 )
+from fedbucket.aggregator.strategies.tuning.level_rounds import plan_level_round
 from fedbucket.aggregator.strategies.tuning.scale_search import plan_scale_round
 from fedbucket.aggregator.strategies.tuning.scoring_rounds import plan_scoring_round
 from fedbucket.aggregator.strategies.tuning.statistics import MAX_STATISTIC, compute_mean_noise_sd, read_mean_statistics
@@ -28,11 +29,13 @@ from fedbucket.protocol.added_scaling import ScaleQuery
 from fedbucket.protocol.centres import CENTRES, Centres
 from fedbucket.protocol.clipping import (
     GRADIENT_WEIGHT,
+    PHASE,
     STATISTICS_SIZE,
     Clipping,
     read_clipping,
     read_input_query,
 )
+from fedbucket.protocol.level import LEVEL, Level, count_step_rounds
 from fedbucket.protocol.public import read_buffers
 from fedbucket.protocol.scoring import is_scoring_round
 from fedbucket.protocol.settings import FedAdaptive
@@ -54,13 +57,15 @@ def plan_tuned_round(strategy: FedAdaptive, inputs: Inputs, adam: Optimizer) -> 
     query = read_input_query(inputs.settings, inputs.model.layout)
     if isinstance(query, ScaleQuery):
         return plan_scale_round(inputs, query, without_step(adam))
+    if isinstance(query, Level):
+        return plan_level_round(inputs, query, without_step(adam))
     if not inputs.settings.uses_dp:
         return _plan_unclipped_round(inputs, adam)
     record = read_tuning_record(inputs.model.layout.metadata)
     if record is None or inputs.before is None:
         return _plan_histogram_round(inputs, adam)
 
-    rounds = count_training_rounds(inputs.settings)
+    rounds = count_step_rounds(inputs.settings, inputs.model.layout)
     round_ = int(inputs.model.layout.metadata["round"])
     clip_norm = read_clipping(inputs.settings, inputs.model.layout).norm
     mean_noise_sd = compute_mean_noise_sd(inputs)
@@ -83,6 +88,8 @@ def plan_tuned_round(strategy: FedAdaptive, inputs: Inputs, adam: Optimizer) -> 
     metadata = {**plan.metadata, **_make_metadata(next_clip_norm, record)}
     if query is not None:
         metadata[CENTRES] = track_centres(query, mean_statistics[STATISTICS_SIZE:], mean_noise_sd).model_dump_json()
+    if rounds <= round_ + 1 < count_training_rounds(inputs.settings):
+        metadata[PHASE] = LEVEL
     return replace(plan, metadata=metadata)
 
 
@@ -98,7 +105,7 @@ def _plan_unclipped_round(inputs: Inputs, adam: Optimizer) -> AggregationPlan:
 def _plan_step(inputs: Inputs, adam: Optimizer, progress: Progress, centres: Centres | None) -> AggregationPlan:
     round_ = int(inputs.model.layout.metadata["round"])
     optimizer = with_growing_rates(
-        adam, progress, round_, count_training_rounds(inputs.settings), _count_trained(inputs)
+        adam, progress, round_, count_step_rounds(inputs.settings, inputs.model.layout), _count_trained(inputs)
     )
     rates = read_tensor_rates(inputs.model.layout.metadata)
     if rates is None:

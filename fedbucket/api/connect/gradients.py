@@ -30,6 +30,7 @@ from fedbucket.protocol.added_scaling import FirstLook, drop_idle_layers
 from fedbucket.protocol.centres import Centres
 from fedbucket.protocol.clipping import STATISTICS, count_statistics
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
+from fedbucket.protocol.level import Level, read_level
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.scales import UNFITTABLE, ScaleSearch, StandardizeTensors, Status, list_scaling_layers
 from fedbucket.protocol.weights import layout
@@ -84,9 +85,10 @@ def take_step(
     require_template_shapes(like, weights)
     trained = list_trained(settings, weights)
     tied = map_tied_names(settings, weights)
-    if assignment.is_first and settings.metrics.private_score:
-        log.warning("%s", Notice("no-evaluation", "submit_gradients() adds only noise to the study's score").line)
-    if assignment.is_scoring or isinstance(centres, FirstLook):  # an empty first look leaves added scaling unused
+    if assignment.is_first:
+        _warn_of_empty_rounds(assignment)
+    # An empty first look leaves added scaling unused. The function shows no residuals for a level round.
+    if assignment.is_scoring or isinstance(centres, FirstLook | Level):
         zeros = {name: np.zeros(weights[name].shape) for name in trained}
         statistics = np.zeros(count_statistics(settings, layout.layout_of(assignment.model)))
         return Learned(Disposable({**zeros, STATISTICS: statistics}), tied=tied)
@@ -111,6 +113,15 @@ def take_step(
     rate = settings.train.learning_rate / (sampling_probability * declared)
     step = build_step(Disposable(sums), clipping, rate, len(slots))
     return Learned(Disposable(step), tied=tied)
+
+
+def _warn_of_empty_rounds(assignment: Assignment) -> None:
+    if assignment.settings.metrics.private_score:
+        log.warning("%s", Notice("no-evaluation", "submit_gradients() adds only noise to the study's score").line)
+    level = read_level(layout.layout_of(assignment.model).metadata)
+    if level is not None and not level.is_tentative:
+        sentence = "submit_gradients() adds only noise to the rounds that correct the model's total"
+        log.warning("%s", Notice("unchecked-fit", sentence, remedy="round.train() takes part in them").line)
 
 
 def _has_unfitted_layer(weights: Arrays) -> bool:

@@ -1,7 +1,7 @@
 """`fedbucket.simulate`: rehearse a study of a PyTorch model in one call."""
 
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -63,6 +63,7 @@ def simulate(
     columns: Iterable[str | int] | None = None,
     classes: Iterable[str | int] | None = None,
     micro_batch: int | None = None,
+    pretrained: bool | str | Sequence[str] | None = None,
 ) -> Run:
     """Train a PyTorch model at several sites on this machine, and compare it with local-only and pooled training.
 
@@ -104,6 +105,7 @@ def simulate(
             column is refused.
         classes: the names of the classes, in the order of their labels.
         micro_batch: how many examples a site computes at once, as in its client.toml. A smaller number saves memory.
+        pretrained: True, False, or the names of the pretrained tensors or layers. By default, their values decide.
 
     Returns:
         A `Run`. `run.model()` is the trained module, `run.result` has the comparison and the warnings, and
@@ -151,6 +153,7 @@ def simulate(
             scores=name_scores(functions, site=next(iter(sizes)), device=device),
             columns=columns,
             class_names=classes,
+            pretrained=pretrained,
         )
         notices = _write_study(scratch / _NAME, request, model, functions, device) + mode_warnings
         _set_for_all_sites(scratch / _NAME, f'device = "{device}"')

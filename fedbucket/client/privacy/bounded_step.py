@@ -29,7 +29,7 @@ INPUTS = ".inputs"
 _STEP_STATISTICS = 2
 TALLY_SIZE = _STEP_STATISTICS + len(BIN_EXPONENTS)
 # A comparison is exact, whereas a vectorised logarithm could round a norm according to its position among the others.
-_BIN_EDGES = 2.0 ** (np.array(BIN_EXPONENTS[:-1]) + 0.5)
+BIN_EDGES = 2.0 ** (np.array(BIN_EXPONENTS[:-1]) + 0.5)
 
 Values = NDArray[np.float64]
 
@@ -43,7 +43,7 @@ def tally_norms(norms: Values, clip_norm: float) -> Values:
     norms = norms[np.isfinite(norms)]
     is_clipped = norms > clip_norm
     unclipped_mass = norms[~is_clipped].sum() / clip_norm
-    histogram = np.bincount(np.searchsorted(_BIN_EDGES, norms), minlength=len(BIN_EXPONENTS))
+    histogram = np.bincount(np.searchsorted(BIN_EDGES, norms), minlength=len(BIN_EXPONENTS))
     return np.concatenate([[is_clipped.sum(), unclipped_mass], histogram])
 
 
@@ -67,7 +67,7 @@ def build_step(sums: Mapping[str, Values], clipping: Clipping, rate: float, slot
     if clipping.phase != "step":
         for total in step.values():
             total.fill(0.0)
-        counts = input_statistics if clipping.phase == "scales" else histogram
+        counts = histogram if clipping.phase == "histogram" else input_statistics
         return step | {STATISTICS: rate * counts}
 
     statistics = np.zeros(STATISTICS_SIZE)

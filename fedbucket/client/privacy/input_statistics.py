@@ -7,8 +7,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.client.privacy.bounded_step import BIN_EDGES
 from fedbucket.protocol.added_scaling import HUGE_VALUE, TINY_VALUE, FirstLook, Size, is_for_targets
 from fedbucket.protocol.centres import INDICATOR_WEIGHT, OFFSET_WEIGHT, Centres
+from fedbucket.protocol.level import FAR_KNOT, NEAR_WEIGHT, RESIDUAL_BINS, SIZE_WEIGHT, Level
 from fedbucket.protocol.scales import BINS, KNOTS, MISSING_BIN, ONE_BIN, ZERO_BIN, ScaleSearch
 
 Values = NDArray[np.float64]
@@ -83,6 +85,27 @@ def _count_columns(values: Values, centres: Values) -> Values:
     shares = np.stack([upper_share, 1 - upper_share]) / max(1, positions)
     counts = np.bincount(bins.ravel(), shares.ravel(), minlength=histograms * BINS)
     return counts.astype(np.float64, copy=False).reshape(*examples, columns, BINS)
+
+
+@np.errstate(all="ignore")
+def describe_residuals(level: Level, residuals: Values, targets: Values) -> Values:
+    """Return each slot's vector of a level round (`protocol.level`): shape (slots, level.size).
+
+    Args:
+        residuals, targets: shape (slots, outputs). An output adds nothing unless both are finite.
+    """
+    is_counted = np.isfinite(residuals) & np.isfinite(targets)
+    if level.has_bounds:
+        bounds = np.array([output.bound for output in level.outputs], dtype=np.float64)  # None becomes NaN
+        is_counted &= np.isfinite(bounds)
+        ratios = residuals / bounds
+        far_shares = ((np.abs(ratios) - 1) / (FAR_KNOT - 1)).clip(0, 1)
+        near = NEAR_WEIGHT * (1 - far_shares) * ratios.clip(-1, 1)
+        sizes = SIZE_WEIGHT * (1 - far_shares) * (np.abs(targets - level.zero) / bounds).clip(max=1)
+        vectors = np.stack([near, far_shares * np.sign(residuals), sizes], axis=-1)
+    else:
+        vectors = np.eye(RESIDUAL_BINS)[np.searchsorted(BIN_EDGES, np.abs(residuals))]
+    return np.where(is_counted[..., None], vectors, 0.0).reshape(len(residuals), -1) / math.sqrt(len(level.outputs))
 
 
 def classify_sizes(look: FirstLook, parts: Sequence[Values]) -> Values:

@@ -35,10 +35,10 @@ from fedbucket.networks.pytorch.metrics.evaluation import evaluate_checked, pred
 from fedbucket.networks.pytorch.metrics.omissions import collect_omissions
 from fedbucket.networks.pytorch.metrics.scoring import score_output
 from fedbucket.networks.pytorch.model_building import bind_base
+from fedbucket.networks.pytorch.pretrained_layers import is_untrained
 from fedbucket.networks.pytorch.privacy.batch_norm import hold_statistics
 from fedbucket.networks.pytorch.privacy.gradient_norms import measure_gradient_norms
 from fedbucket.networks.pytorch.scaling.placement import add_input_scaling
-from fedbucket.networks.pytorch.scaling.untrained import is_untrained
 from fedbucket.networks.pytorch.site import NeuralSite
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.pytorch.weights import load_into
@@ -77,7 +77,7 @@ class NeuralEvaluator(Evaluator[Module]):
     def _open_initial_module(self) -> Module:
         """Return an untrained module that fills missing inputs if the study's does."""
         module = self.kind.open_module()
-        if can_add_scaling(self.settings) and is_untrained(module):
+        if can_add_scaling(self.settings) and is_untrained(module, self.settings.strategy.pretrained):
             module = self._task.model(seed=0)  # the kind's module is reused for other models
             add_input_scaling(self._task, module, self.settings)
         return module
@@ -177,7 +177,9 @@ class NeuralEvaluator(Evaluator[Module]):
             limit = limit_steps(self._task, self._task.model(seed), rows, self._device, allowance, settings.batch_size)
             module = train_to_convergence(self._task, datasets, settings, seed, self._device, limit, initial)
             return module, limit.is_over
-        setup = RivalSetup(settings, self._device, initial, self._number_persons(sites, datasets))
+        setup = RivalSetup(
+            settings, self._device, initial, self._number_persons(sites, datasets), self.settings.strategy.pretrained
+        )
         return train_rival(self._rival_task, ConcatDataset(datasets), allowance, setup)
 
     @property
@@ -198,7 +200,7 @@ class NeuralEvaluator(Evaluator[Module]):
         module = self._task.model(seed=0)
         load_into(module, data)
         # As in private training, batch normalisation uses its stored statistics instead of those of the batch.
-        hold_statistics(module, self.settings.train.batch_norm)
+        hold_statistics(module, self.settings.train.batch_norm, self.settings.strategy.pretrained)
         rows = self.site.read_examples()
         load_base = bind_base(self._task, seed=0, model=data)  # a function that reloads the frozen weights
         return measure_gradient_norms(self._task, module, rows, max_examples, self._device, load_base=load_base)

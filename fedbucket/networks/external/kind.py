@@ -13,6 +13,7 @@ from fedbucket.networks.tasks.mean_notices import disclose_moment_weights
 from fedbucket.networks.tasks.tensor_roles import list_trained, list_untrained, map_tied_names
 from fedbucket.networks.tasks.training_plan import LINEAR_LAYERS, add_training_plan
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.level import LEVEL
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import BASE, make_buffer_metadata
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
@@ -52,7 +53,7 @@ class ExternalKind(TaskKind):
         if not self.settings.takes_finished_weights:
             if not list_trained(self.settings, weights):
                 raise TaskError(f"{init}: train.untrained leaves no weight to train")
-            metadata |= read_metadata(init.read_bytes(), BASE, LINEAR_LAYERS)  # what the weights do not show
+            metadata |= read_metadata(init.read_bytes(), BASE, LINEAR_LAYERS, LEVEL)  # what the weights do not show
         elif has_server_optimizer and lacks_names and not untrained:
             # The server optimizer must skip running statistics such as batch norm's variances.
             notice = Notice(

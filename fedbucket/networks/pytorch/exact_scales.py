@@ -12,9 +12,9 @@ from fedbucket.client.privacy.input_statistics import Values, classify_sizes, co
 from fedbucket.networks.pytorch.data.collation import load_batches
 from fedbucket.networks.pytorch.data.structures import call_model, to_device
 from fedbucket.networks.pytorch.per_example.layer_inputs import list_columns
-from fedbucket.networks.pytorch.scaling.distance import balance_targets
 from fedbucket.networks.pytorch.scaling.layers import remove_layer
 from fedbucket.networks.pytorch.scaling.observation import ColumnRecorder, Recorded
+from fedbucket.networks.pytorch.scaling.placement import balance_targets
 from fedbucket.networks.pytorch.standardize import ColumnScales
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery, is_needed, list_optional_layers

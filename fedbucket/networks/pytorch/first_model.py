@@ -14,13 +14,14 @@ from torch.nn import Linear, Module
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.networks.pytorch.checks.model_checks import require_finite_weights
-from fedbucket.networks.pytorch.fresh_embeddings import shrink_fresh_embeddings
 from fedbucket.networks.pytorch.frozen_weights import base_of, list_frozen, without_spare_heads
 from fedbucket.networks.pytorch.master_weights import is_16_bit
 from fedbucket.networks.pytorch.peft.frozen_head import require_trained_head
 from fedbucket.networks.pytorch.peft.peft_adapters import is_personalized, load_adapter
+from fedbucket.networks.pytorch.pretrained_layers import shrink_fresh_embeddings
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
 from fedbucket.networks.pytorch.privacy.derived_buffers import list_spectral_vectors
+from fedbucket.networks.pytorch.privacy.level_plan import plan_level
 from fedbucket.networks.pytorch.privacy.private_training import check_model_for_privacy
 from fedbucket.networks.pytorch.scaling.layers import list_repeated_tensors
 from fedbucket.networks.pytorch.scaling.placement import add_scaling
@@ -37,6 +38,7 @@ from fedbucket.networks.pytorch.weights import (
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.networks.tasks.initial_weights import find_adapter, given_weights, require_same_base
 from fedbucket.networks.tasks.normalisation import count_treatments, describe_treatments
+from fedbucket.networks.tasks.pretrained import require_known_names
 from fedbucket.networks.tasks.tensor_roles import list_declared_untrained
 from fedbucket.networks.tasks.training_plan import LINEAR_LAYERS, Weights, add_training_plan
 from fedbucket.protocol.centres import name_tensor
@@ -84,9 +86,10 @@ def initial_model(
         base = without_spare_heads(base, module)
     has_automatic_rates = settings.has_growing_rates or settings.train.auto_rates
     if has_automatic_rates and given is None and load is None:
-        shrink_fresh_embeddings(task, module, other_seed, fresh_embeddings)
+        shrink_fresh_embeddings(task, module, other_seed, settings.strategy.pretrained, fresh_embeddings)
         add_scaling(task, module, settings, knows_loss=knows_loss)
     metadata = {"federation": settings.name, "round": "0"}
+    metadata |= plan_level(task, module, settings, knows_loss=knows_loss)
     if base:
         metadata[BASE] = digest_of(base)
 
@@ -102,12 +105,12 @@ def initial_model(
     omitted_names = {*base, *list_repeated_tensors(module)}
     mechanism = mechanism_of(settings, settings.roster[0])
     if mechanism is not None:  # the study has differential privacy
-        convert_batch_norms(module, settings.train.batch_norm)
+        convert_batch_norms(module, settings.train.batch_norm, settings.strategy.pretrained)
         check_model_for_privacy(task, module, mechanism)
         # Omit the power-iteration vectors of spectral normalisation. No private round would update them, and stale
         # vectors give a wrong model.
         omitted_names |= list_spectral_vectors(module)
-    require_trained_head(task, module)
+    require_trained_head(task, module, settings.strategy.pretrained)
     require_finite_weights(module)
 
     weights = _list_published_weights(module, omitted_names)
@@ -132,6 +135,7 @@ def _plan_training(
     task: Task, module: Module, settings: FederationSettings, weights: Weights, metadata: dict[str, str]
 ) -> dict[str, str]:
     """Return the result of `add_training_plan`, with the facts and the checks that need the module."""
+    require_known_names(settings, module.state_dict())
     if settings.has_growing_rates:
         metadata = metadata | {LINEAR_LAYERS: json.dumps(_list_linear_layers(module))}
     planned = add_training_plan(settings, weights, metadata)

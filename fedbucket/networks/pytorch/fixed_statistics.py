@@ -10,13 +10,14 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
 from torch.nn import Module
 
+from fedbucket.networks.pytorch.pretrained_layers import list_pretrained
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm
 from fedbucket.protocol.moment_weights import allows_moment_weights, follows_version_3
 from fedbucket.protocol.scales import USUAL_ROUNDS, list_scaling_layers
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.strategy import Pretrained
 from fedbucket.protocol.tuning_record import read_tensor_rates
 from fedbucket.protocol.weights.layout import Layout
 
@@ -49,7 +50,9 @@ def plan_statistics(module: Module, settings: FederationSettings, model: Layout,
         return PYTORCH_STATISTICS
     is_late = round_ >= _OWN_STATISTICS_SHARE * settings.rounds
     norms = _list_norms(module)
-    pretrained = _select_pretrained(norms, module, model) if follows_version_3(settings) else ()
+    pretrained = (
+        _select_pretrained(norms, module, model, settings.strategy.pretrained) if follows_version_3(settings) else ()
+    )
     if not pretrained:
         return StatisticsPlan(norms if is_late else ())
 
@@ -87,21 +90,22 @@ def _list_norms(module: Module) -> tuple[Module, ...]:
     return tuple(layer for layer in module.modules() if is_batch_norm(layer) and layer.running_mean is not None)
 
 
-def _select_pretrained(norms: tuple[Module, ...], module: Module, model: Layout) -> tuple[Module, ...]:
+def _select_pretrained(
+    norms: tuple[Module, ...], module: Module, model: Layout, choice: Pretrained
+) -> tuple[Module, ...]:
     """Return those of the `norms` that are pretrained, if the study has automatic rates."""
     rates = read_tensor_rates(model.metadata)
     if rates is None:  # fixed statistics can ruin a model at a higher rate, which the user may have chosen
         return ()
-    pretrained = {weight for name, weight in module.named_parameters() if name in rates.pretrained}
+    own = {weight for layer in norms for weight in layer.parameters(recurse=False) if not weight.requires_grad}
+    frozen = [(name, weight) for name, weight in module.named_parameters() if weight in own]
+    names = {*rates.pretrained, *list_pretrained(frozen, choice)}
+    pretrained = {weight for name, weight in module.named_parameters() if name in names}
 
     def is_pretrained(layer: Module) -> bool:
         weights = list(layer.parameters(recurse=False))
         if not weights:  # it counts as the rest of the model does
-            return bool(pretrained)
-        return any(weight in pretrained or _is_frozen_after_training(weight) for weight in weights)
+            return bool(rates.pretrained)
+        return not pretrained.isdisjoint(weights)
 
     return tuple(filter(is_pretrained, norms))
-
-
-def _is_frozen_after_training(weight: Tensor) -> bool:
-    return not weight.requires_grad and bool(weight.min() < weight.max())  # a new layer has only ones, or only zeros

@@ -29,6 +29,8 @@ from fedbucket.networks.pytorch.weights import load_into, view_floating
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.networks.tasks.normalisation import GROUPS
 from fedbucket.protocol.added_scaling import drop_idle_layers, list_added_layers
+from fedbucket.protocol.clipping import PHASE
+from fedbucket.protocol.level import LEVEL
 from fedbucket.protocol.scales import SCALES
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
@@ -42,7 +44,7 @@ def build_trial_model(task: Task, settings: FederationSettings, device: str) -> 
     add_input_scaling(task, module, settings)
     if is_private:
         with task.blamed("model()"):
-            convert_batch_norms(module, settings.train.batch_norm)
+            convert_batch_norms(module, settings.train.batch_norm, settings.strategy.pretrained)
     refresh_buffers(module)  # recomputes the buffers that derive from the weights, as in spectral normalisation
     start_training(module.to(device), is_private)
     loaded = {} if task.template is None else task.template.state_dict()
@@ -106,11 +108,13 @@ class GlobalModels:
         # A verdict also depends on which batch norms became group norms, and on the added scaling layers. A parent can
         # change both between rounds, so they are part of the cache key. Otherwise a verdict would depend on the round
         # in which its shape was first seen, and so one example could affect how the others of its shape are computed.
-        arrays = drop_idle_layers(layout.load(model), is_fitting=SCALES in layout.layout_of(model).metadata)
+        # The same holds for the evaluation mode of a level round.
+        metadata = layout.layout_of(model).metadata
+        arrays = drop_idle_layers(layout.load(model), is_fitting=SCALES in metadata)
         conversions = [(name, array.tobytes()) for name, array in arrays.items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:
-            cache_key = (settings.name, task, *conversions, *list_added_layers(arrays))
+            cache_key = (settings.name, task, metadata.get(PHASE) == LEVEL, *conversions, *list_added_layers(arrays))
             verdicts = self._verdicts[cache_key]
         return build_global_model(task, model, verdicts, checks_base)
 

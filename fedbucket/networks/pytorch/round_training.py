@@ -45,6 +45,7 @@ from fedbucket.networks.pytorch.per_example.non_raising import nan_instead_of_er
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
 from fedbucket.networks.pytorch.privacy.batch_norm import hold_statistics
+from fedbucket.networks.pytorch.privacy.level_plan import has_squared_error, start_predicting
 from fedbucket.networks.pytorch.privacy.private_training import (
     Examples,
     check_model_for_privacy,
@@ -53,7 +54,7 @@ from fedbucket.networks.pytorch.privacy.private_training import (
     train_privately,
 )
 from fedbucket.networks.pytorch.rate_factors import choose_rate_factors
-from fedbucket.networks.pytorch.scaling.distance import balance_targets
+from fedbucket.networks.pytorch.scaling.placement import balance_targets
 from fedbucket.networks.pytorch.shared_moments import choose_shared
 from fedbucket.networks.pytorch.task import Task, seed_torch
 from fedbucket.networks.pytorch.torch_internals import run_eagerly
@@ -70,6 +71,7 @@ from fedbucket.networks.tasks.site_steps import FINE_TUNING_STEPS, plan_site_ste
 from fedbucket.protocol.added_scaling import ScaleQuery
 from fedbucket.protocol.clipping import STATISTICS, has_moment_weights, read_input_query
 from fedbucket.protocol.errors import UnsupportedModel
+from fedbucket.protocol.level import Level
 from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.settings import ClientSettings
 from fedbucket.protocol.settings.private_score import count_training_rounds
@@ -123,7 +125,7 @@ class RoundTrainer:
         row_count = 0 if dataset is None else len(cast(Sized, dataset))
         checkpointer = assignment.checkpointer.with_identity(task_sha256=task.version, examples=str(row_count))
         if mechanism is not None:
-            hold_statistics(module, settings.train.batch_norm)  # batch normalisation uses its stored statistics
+            hold_statistics(module, settings.train.batch_norm, settings.strategy.pretrained)
             check_model_for_privacy(task, module, mechanism)
 
         # The caller refuses example-level privacy for a task that trains itself, so that unit always has a `dataset`.
@@ -156,6 +158,11 @@ class RoundTrainer:
         micro_batch = self._client.micro_batch
         _check_private_device(device)
         start_training(module.to(device), private=True)
+        level = assignment.clipping.query
+        if isinstance(level, Level):
+            if not has_squared_error(task, len(level.outputs), device):
+                return _report_nothing(module, level)
+            start_predicting(module)
         # Dropout and augmentation must not depend on a row's position. With a public seed, removing one row would
         # change the draws of all later rows in a known way. With a secret seed, each row gets independent, unknown
         # draws, whatever its position.
@@ -333,6 +340,12 @@ class RoundTrainer:
                 "them in float32",
                 self._client.id,
             )
+
+
+def _report_nothing(module: Module, level: Level) -> Difference:
+    """Return a level round's update before noise, at a site whose loss does not aim at the mean."""
+    zeros = {name: np.zeros(weight.shape) for name, weight in module.named_parameters() if weight.requires_grad}
+    return zeros | {STATISTICS: np.zeros(level.size)}
 
 
 def _may_share_moments(assignment: Assignment) -> bool:

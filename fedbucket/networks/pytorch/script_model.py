@@ -24,20 +24,21 @@ from fedbucket.networks.pytorch.checks.preflight import check_task
 from fedbucket.networks.pytorch.data.script_data import measure_output_widths, to_dataset
 from fedbucket.networks.pytorch.devices import find_module_device
 from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.fresh_embeddings import list_default_embeddings
 from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.keras_models import has_keras_layers
-from fedbucket.networks.pytorch.known_classes import count_known_classes
 from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.loss_probe import takes_class_numbers
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
 from fedbucket.networks.pytorch.metrics.held_out import measure_held_out
 from fedbucket.networks.pytorch.module_copies import UnsharedBuilder, copy_module
 from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
+from fedbucket.networks.pytorch.pretrained_layers import list_drawn_embeddings
 from fedbucket.networks.pytorch.private_score.own_scores import join_scores
 from fedbucket.networks.pytorch.private_score.site_scorer import SCORED_SPLIT
 from fedbucket.networks.pytorch.scaling.layers import find_added_layers
 from fedbucket.networks.pytorch.script_modes import suspend_script_modes
 from fedbucket.networks.pytorch.standardize import ColumnScales
+from fedbucket.networks.pytorch.target_scale import OutputLayer
 from fedbucket.networks.pytorch.task import Task, task_of
 from fedbucket.networks.pytorch.torch_internals import forget_compiled_code
 from fedbucket.networks.pytorch.weights import add_tied_names, find_ties, load_into
@@ -81,7 +82,7 @@ def build_initial_model(model: Any, settings: FederationSettings, loss: Any = No
             settings,
             publishes_spare_heads=is_module,
             knows_loss=loss is not None,
-            fresh_embeddings=list_default_embeddings(model) if is_module else (),
+            fresh_embeddings=list_drawn_embeddings(model) if is_module else (),
         )
         module = task.model(seed=0)
     trained = {name for name, weight in module.named_parameters(remove_duplicate=False) if weight.requires_grad}
@@ -108,11 +109,20 @@ def find_script_device(model: Any, call: str) -> str:
 
 @suspend_script_modes()
 def count_script_classes(model: Any, loss: Any) -> int | None:
-    """Return `count_known_classes` of a module, or of a function that builds one."""
+    """Return a lower bound on the classes of a module or of its builder; None unless it predicts one of several."""
     if not isinstance(model, Module):
         with keep_generators():
             model = _build_task_without_data(model, "new_from_model()").model(seed=0)
-    return count_known_classes(model, loss)
+    # The order of the layers does not show which is the last, so the narrowest one counts, except an adapter's half.
+    layers = [layer for name, layer in model.named_modules() if "lora_A" not in name.split(".")]
+    widths = sorted({len(layer.weight) for layer in layers if isinstance(layer, OutputLayer)})
+    if loss is None:  # a Hugging Face model chooses its own loss
+        is_classifier = getattr(getattr(model, "config", None), "problem_type", None) == "single_label_classification"
+    else:
+        task = _build_task_without_data(Module, "new_from_model()", loss)
+        with keep_generators():
+            is_classifier = any(takes_class_numbers(task, width, find_module_device(model)) for width in widths)
+    return widths[0] if is_classifier and widths else None
 
 
 @suspend_script_modes()

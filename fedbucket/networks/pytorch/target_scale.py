@@ -15,13 +15,13 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.networks.pytorch.data.collation import collate_examples
+from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.master_weights import is_16_bit
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.risks import find_scores
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.protocol.added_scaling import TARGET_SCALING
-from fedbucket.protocol.errors import TaskError
 
 OutputLayer: TypeAlias = nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
 
@@ -66,7 +66,7 @@ def adapt_output_layer(
         sizes.append(perfect_output.abs().reshape(-1, layer.out_features))
         batch_errors.append((perfect_output - output).reshape(-1, layer.out_features))
         if (sizes[-1].nanmean(dim=0) > 1).any():
-            is_regression = _has_zero_loss(task, perfect_output, targets)
+            is_regression = LossProbe(task.loss, output, targets).find_amounts() is not None
 
     size = torch.cat(sizes).nanmean(dim=0)
     if not (is_regression and (size > 1).any()):
@@ -113,12 +113,3 @@ def _is_same_output(own_output: Tensor, output: Tensor) -> bool:
     if is_16_bit(own_output) and not is_16_bit(output):  # widening has copied it
         return torch.equal(own_output.flatten().to(output), output.flatten())
     return own_output.data_ptr() == output.data_ptr()
-
-
-def _has_zero_loss(task: Task, perfect_output: Tensor, targets: Tensor) -> bool:
-    """Return whether the loss is 0 for the targets, and not for their doubles. A log link or a ranking fails."""
-    try:
-        with torch.no_grad():
-            return bool(task.loss(perfect_output, targets) == 0 < task.loss(2 * perfect_output, targets))
-    except TaskError:
-        return False

@@ -1,7 +1,7 @@
 """Warn of initial weights that look like PyTorch's untrained embeddings, whose values are standard normal.
 
 Private steps are too short to replace such values. Given weights are never changed, because a trained embedding can
-look the same. `pytorch.fresh_embeddings` shrinks those that are known to be untrained.
+look the same. `pytorch.pretrained_layers` shrinks those that are known to be untrained.
 """
 
 from collections.abc import Mapping
@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.networks.tasks.pretrained import find_pretrained
 from fedbucket.networks.tasks.tensor_roles import list_trained
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
@@ -22,7 +23,10 @@ _MIN_ROWS = 8
 
 def warn_of_large_embeddings(settings: FederationSettings, weights: Mapping[str, NDArray[Any]]) -> list[Notice]:
     """Return a warning if a trained matrix of the initial model looks standard normal."""
-    names = [repr(name) for name in list_trained(settings, weights) if _looks_standard_normal(weights[name])]
+    trained = {name: weights[name] for name in list_trained(settings, weights)}
+    tables = {name: array for name, array in trained.items() if _is_large_table(array)}
+    pretrained = find_pretrained(tables, settings.strategy.pretrained)
+    names = [repr(name) for name in tables if name not in pretrained]
     if not names:
         return []
     notice = Notice(
@@ -35,7 +39,7 @@ def warn_of_large_embeddings(settings: FederationSettings, weights: Mapping[str,
     return [notice]
 
 
-def _looks_standard_normal(array: NDArray[Any]) -> bool:
+def _is_large_table(array: NDArray[Any]) -> bool:
     if array.ndim != 2 or len(array) < _MIN_ROWS or not array.size:
         return False
     low, high = _STANDARD_SD_RANGE

@@ -10,8 +10,10 @@ from collections.abc import Iterator
 import numpy as np
 
 from fedbucket.networks.tasks.failed_training import CLEAR_MASS
+from fedbucket.networks.tasks.level_results import warn_of_totals
 from fedbucket.networks.tasks.scale_results import read_scales, warn_of_unknown_scales
 from fedbucket.protocol.errors import NotFound
+from fedbucket.protocol.level import read_level
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import open_model
 from fedbucket.protocol.settings import FedAdaptive, FederationSettings
@@ -45,6 +47,9 @@ def list_fit_warnings(store: Store, settings: FederationSettings, round_: int) -
     notices += warn_of_unknown_scales(read_scales(model, of_targets=True), settings.uses_dp, of_targets=True)
     if settings.is_self_tuning:
         notices += judge_tuned_fit(read_tuning_record(model.layout.metadata), settings)
+    level = read_level(model.layout.metadata)
+    if level is not None:
+        notices += warn_of_totals(level)
     if has_fixed_tuning(settings) and _still_moves_fast(store, settings, round_):
         detail = "Some weights were still moving as fast as the fixed learning rate allows."
         remedy = f"{TURN_ON_TUNING} Or use more rounds. If the data are numbers, you can also {_SCALING}."

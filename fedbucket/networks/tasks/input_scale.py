@@ -49,7 +49,8 @@ def ask_for_scaled_inputs(settings: FederationSettings, model: bytes) -> list[No
     metadata = layout.layout_of(model).metadata
     weights = drop_idle_layers(layout.load(model), is_fitting=SCALES in metadata)
     has_decided = len(weights) < len(layout.layout_of(model).tensors) and can_add_scaling(settings)
-    keeps_units = BASE in metadata or bool(find_pretrained(select_trained(settings, weights, metadata)))
+    trained = select_trained(settings, weights, metadata)
+    keeps_units = BASE in metadata or bool(find_pretrained(trained, settings.strategy.pretrained))
     if list_input_layers(weights) or has_decided or keeps_units:
         return []
     return [_CONFIRM_SCALING]

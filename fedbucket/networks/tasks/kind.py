@@ -16,6 +16,7 @@ from fedbucket.networks.tasks.failed_training import explain_failed_training
 from fedbucket.networks.tasks.few_steps import warn_of_unequal_steps
 from fedbucket.networks.tasks.fit_warnings import list_fit_warnings
 from fedbucket.networks.tasks.initial_weights import find_adapter, given_weights, read_metadata
+from fedbucket.networks.tasks.level_results import LEVEL_SHIFTS, describe_shifts, read_shifts
 from fedbucket.networks.tasks.local_rates import chooses_local_rates, group_rates, may_share_moments
 from fedbucket.networks.tasks.mean_notices import disclose_moment_weights, note_pretrained_mean, warn_of_plain_mean
 from fedbucket.networks.tasks.method_text import describe_training
@@ -31,6 +32,7 @@ from fedbucket.networks.tasks.score_results import (
 from fedbucket.networks.tasks.tensor_roles import count_noised_weights, list_untrained
 from fedbucket.networks.tasks.training_plan import LINEAR_LAYERS, add_training_plan
 from fedbucket.protocol.errors import InvalidTensorFile, NotFound, TaskError
+from fedbucket.protocol.level import LEVEL, read_level
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.moment_weights import OWN_TRAINING, PLAIN_MEAN, uses_moment_weights
 from fedbucket.protocol.notices import Notice
@@ -70,7 +72,7 @@ class TaskKind(ModelKind):
         if "arr_0" in weights:  # the name that `numpy.savez` gives the first unnamed array
             raise InvalidTensorFile(f"{init}: has numbers in place of names: pass --task, which supplies the names")
         metadata = {"federation": self.settings.name, "round": "0"}
-        metadata |= read_metadata(init.read_bytes(), BASE, LINEAR_LAYERS)  # what the weights do not show
+        metadata |= read_metadata(init.read_bytes(), BASE, LINEAR_LAYERS, LEVEL)  # what the weights do not show
         metadata |= make_buffer_metadata(self.settings, list_untrained(self.settings, weights))
         return layout.dump(weights, add_training_plan(self.settings, weights, metadata))
 
@@ -152,6 +154,9 @@ class TaskKind(ModelKind):
             results["shared_moments"] = rates.shared_moments and may_share_moments(self.settings)
         if uses_moment_weights(self.settings, model.layout):
             results["moment_weights"] = True
+        level = read_level(model.layout.metadata)
+        if level is not None and (shifts := read_shifts(level, self.settings)):
+            results[LEVEL_SHIFTS] = shifts
         return results | read_scale_fields(model, partial(open_model, store, self.settings.name, 0))
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
@@ -168,6 +173,8 @@ class TaskKind(ModelKind):
             if isinstance(scales, list):
                 methods += (describe_scaling(scales, self.settings.uses_dp, of_targets=of_targets),)
                 details += (tabulate_scales(scales, self.settings.uses_dp, of_targets=of_targets),)
+        if isinstance(fields.get(LEVEL_SHIFTS), list):
+            methods += (describe_shifts(fields[LEVEL_SHIFTS]),)
         result = StudyResult("Federated model", details=details, methods=methods, last_stage="Used for training")
         return add_private_score(result, self.settings, fields)
 

@@ -1,22 +1,26 @@
-"""Tell pretrained tensors from freshly initialised ones, by their values alone.
+"""Tell pretrained tensors from freshly initialised ones, by the setting `strategy.pretrained` or by their values.
 
 An m × n matrix of independent entries with the deviation σ has a largest singular value close to σ(√m + √n), its
 *edge*. Training raises that value. Some trained matrices do not show it, so one clearly trained matrix makes the whole
-model pretrained, except for the layers that pass every test of a fresh initialisation.
+model pretrained, except for the layers that pass every test of a fresh initialisation. Without such a
+matrix, a layer is pretrained only if no usual initialisation explains it.
 """
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.networks.tasks.kernel_sizes import has_initial_size, is_kernel
+from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FedAdaptive, FederationSettings
 from fedbucket.protocol.settings.self_tuning import DEFAULT_RATE
+from fedbucket.protocol.settings.strategy import Pretrained
 from fedbucket.protocol.tuning_record import read_tensor_rates
 from fedbucket.wording import join_first_few
 
@@ -33,26 +37,79 @@ _BLURRED_WIDTH = 1.05  # of all values, relative to the central 99 %; uniform va
 _RATE_SHARE = 0.01
 _FILLED_SHARE = 0.8  # of its bound, which the largest of a few dozen uniform values exceeds
 _ROUNDING = 1.004  # the factor by which bfloat16 can round a value up
+# Relative to PyTorch's default initialisation:
+_MOVED_BIAS = (1e-3, 0.3)  # the range of a briefly trained bias that started at 0
+_MAX_BIAS_DRIFT = 2
+_MAX_SIZE_DRIFT = 1.3
+_MAX_DRIFTING_INPUTS = 256  # with more, the libraries' fixed sizes come near it
+_MIN_VALUES = 8
+_INITIAL_STATISTICS = {"running_mean": 0, "running_var": 1}
+_STATISTICS_TOLERANCE = 1e-4
+_NORMAL_SIZES = (1.0, 0.88)  # of `normal_` and `trunc_normal_` without arguments
+LARGE_TABLE_SIZE = 0.5  # PyTorch's embeddings start with a root mean square of 1
 
 
-def find_pretrained(weights: Weights, *, checks_sizes: bool = True) -> list[str]:
-    """Return the sorted names of the pretrained tensors among a model's trained weights.
+def find_pretrained(
+    weights: Weights, choice: Pretrained = None, *, frozen: Collection[str] = (), checks_sizes: bool = True
+) -> list[str]:
+    """Return the sorted names of the pretrained tensors. Nothing else decides that.
 
     Args:
+        choice: the user's `strategy.pretrained`, which overrules the guess unless it is None or empty.
+        frozen: the tensors that are never trained. They are pretrained unless they are just as they were initialised.
         checks_sizes: whether a fresh kernel must also have the size of a usual initialisation.
     """
-    if not _shows_training(weights):
-        return []
+    if isinstance(choice, bool):
+        return sorted(weights) if choice else []
+    if choice:
+        return sorted(name for name in weights if any(_matches(name, pattern) for pattern in choice))
+    pretrained = []
     layers: defaultdict[str, dict[str, NDArray[Any]]] = defaultdict(dict)
     for name, array in weights.items():
-        layer, _, _ = name.replace("/", ".").rpartition(".")
-        if array.size:
+        layer, _, role = name.replace("/", ".").rpartition(".")
+        if role not in _INITIAL_STATISTICS and array.size:
             layers[layer][name] = array
-    return sorted(name for layer in layers.values() for name in _list_trained_in_layer(layer, checks_sizes))
+        elif array.size and np.abs(array - _INITIAL_STATISTICS[role]).max() >= _STATISTICS_TOLERANCE:
+            pretrained.append(name)
+    shows_training = _shows_training(weights)
+    for tensors in layers.values():
+        if _is_pretrained_by_itself(tensors, frozen, shows_training):
+            pretrained += tensors
+        elif shows_training and not set(tensors).issubset(frozen):
+            pretrained += _list_trained_in_layer(tensors, checks_sizes)
+    return sorted(pretrained)
 
 
-def is_untrained_layer(weight: NDArray[Any], bias: NDArray[Any] | None) -> bool:
+def require_known_names(settings: FederationSettings, names: Collection[str]) -> None:
+    """Raise SettingsError if a name in `strategy.pretrained` matches none of a model's tensors."""
+    choice = settings.strategy.pretrained
+    for pattern in choice if isinstance(choice, tuple) else ():
+        if not any(_matches(name, pattern) for name in names):
+            known = join_first_few([repr(name) for name in sorted(names)], most=6)
+            problem = f"strategy.pretrained: expected tensors or layers of the model ({known}), got {pattern!r}"
+            raise SettingsError(settings.name, [f"{problem}: correct it, or remove the setting"])
+
+
+def _matches(name: str, pattern: str) -> bool:
+    return name == pattern or name.startswith((f"{pattern}.", f"{pattern}/")) or fnmatchcase(name, pattern)
+
+
+def _is_pretrained_by_itself(tensors: Weights, frozen: Collection[str], shows_training: bool) -> bool:
+    by_role = {name.rpartition(".")[2]: array for name, array in tensors.items()}
+    weight, bias = by_role.get("weight"), by_role.get("bias")
+    if set(tensors).issubset(frozen):
+        return not _is_untouched(weight, bias)
+    if weight is None:
+        return False
+    if bias is None:
+        return _is_unusual_table(weight)
+    return not shows_training and _has_left_start(weight, bias)
+
+
+def _is_untouched(weight: NDArray[Any] | None, bias: NDArray[Any] | None) -> bool:
     """Return whether a layer is as an initialisation left it. A short training changes a bias of 0 most clearly."""
+    if weight is None or weight.ndim < 2:
+        return all(vector is None or vector.min() == vector.max() for vector in (weight, bias))
     if not _looks_random(_sample_matrix(weight)):
         return False
     if bias is None or not bias.any():
@@ -60,6 +117,37 @@ def is_untrained_layer(weight: NDArray[Any], bias: NDArray[Any] | None) -> bool:
     bound = weight[0].size ** -0.5  # PyTorch draws both uniformly within it
     is_within_bound = max(np.abs(weight).max(), np.abs(bias).max()) <= _ROUNDING * bound
     return bool(is_within_bound and np.abs(weight).max() > _FILLED_SHARE * bound)
+
+
+def _has_left_start(weight: NDArray[Any], bias: NDArray[Any]) -> bool:
+    """Detect training in a layer that shows no pattern. PyTorch draws within ±1/√inputs, or fills with a constant."""
+    if weight.ndim < 2:  # a normalisation
+        return not _is_filled(weight) and not _is_filled(bias)
+    bound = _ROUNDING * weight[0].size ** -0.5
+    if not bias.any() or (bias.size > 1 and bias.min() == bias.max()):
+        return False
+    is_small = weight.size < _MIN_SHAPED_SIZE  # training would show in more values
+    largest_bias = np.abs(bias).max() / bound if bias.size > 1 else 1.0  # a single one may be set to the log odds
+    if np.abs(weight).max() <= bound:
+        return bool(is_small and 1 < largest_bias < _MAX_BIAS_DRIFT)  # larger ones may be the classes' log odds
+    if bias.size >= _MIN_VALUES and _MOVED_BIAS[0] < largest_bias < _MOVED_BIAS[1]:
+        return True
+    is_narrowing = len(weight) <= weight[0].size < _MAX_DRIFTING_INPUTS  # other schemes are then clearly larger
+    has_drifted = is_narrowing and 3 * np.square(weight).mean() < (_MAX_SIZE_DRIFT * bound) ** 2
+    return bool(is_small and (largest_bias > 1 or has_drifted or not has_initial_size(weight)))
+
+
+def _is_unusual_table(weight: NDArray[Any]) -> bool:
+    """Return whether an embedding has large values that no usual initialisation draws."""
+    if weight.ndim != 2 or len(weight) < _MIN_VALUES or np.square(weight).mean() <= LARGE_TABLE_SIZE**2:
+        return False
+    table = weight[weight.any(axis=1)].astype(np.float64)  # without its padding
+    sample = _sample_matrix(table)
+    is_uniform = np.square(np.square(sample)).mean() < _UNIFORM_KURTOSIS
+    tolerance = _DEVIATIONS * math.sqrt(2 / table.size)
+    has_unit_size = any(abs(np.square(table).mean() / size**2 - 1) < tolerance for size in _NORMAL_SIZES)
+    is_narrow = table.shape[1] < _MIN_VALUES and table.size < _MIN_SHAPED_SIZE  # such as a first layer without a bias
+    return not (_looks_random(sample) and (is_uniform or has_unit_size or (is_narrow and has_initial_size(table))))
 
 
 def choose_pretrained_rate(pretrained: Sequence[NDArray[Any]]) -> float:
@@ -92,7 +180,7 @@ def warn_of_erasing_rate(settings: FederationSettings, trained: Weights) -> list
         return []
     if settings.has_growing_rates and strategy.pretrained != ():
         return []
-    pretrained = find_pretrained(trained)
+    pretrained = find_pretrained(trained, strategy.pretrained)
     if not pretrained:
         return []
     rate = choose_pretrained_rate([trained[name] for name in pretrained])

@@ -13,25 +13,27 @@ from fedbucket.networks.tasks.local_rates import (
     choose_local_rates,
     chooses_local_rates,
 )
-from fedbucket.networks.tasks.pretrained import choose_pretrained_rate, find_pretrained
+from fedbucket.networks.tasks.pretrained import choose_pretrained_rate, find_pretrained, require_known_names
 from fedbucket.networks.tasks.tensor_roles import list_untrained
 from fedbucket.protocol.added_scaling import (
     FirstLook,
     ScaleQuery,
     drop_idle_layers,
+    has_target_scaling,
     list_added_layers,
     list_optional_layers,
 )
 from fedbucket.protocol.centres import CENTRES, CentredLayer, Centres, name_tensor
-from fedbucket.protocol.clipping import PHASE
-from fedbucket.protocol.errors import SettingsError, UnfittableLayer, UnsupportedModel
+from fedbucket.protocol.clipping import OPENING_PHASE, PHASE
+from fedbucket.protocol.errors import UnfittableLayer, UnsupportedModel
+from fedbucket.protocol.level import LEVEL, Level, OutputLevel, read_level
 from fedbucket.protocol.masking.numbers import mean_noise_sd
 from fedbucket.protocol.moment_weights import (
     OWN_TRAINING,
     PLAIN_MEAN,
     mark_own_training,
 )
-from fedbucket.protocol.public import parse_buffers
+from fedbucket.protocol.public import BASE, parse_buffers
 from fedbucket.protocol.scale_plan import start_next_search
 from fedbucket.protocol.scales import (
     MAX_COLUMNS,
@@ -51,13 +53,13 @@ from fedbucket.protocol.settings.self_tuning import (
     choose_first_rate,
     has_fixed_tuning,
 )
-from fedbucket.protocol.tuning_record import RATES, TensorRates
+from fedbucket.protocol.tuning_record import OPENING_TUNING, RATES, TUNING, TensorRates
 
 Weights = Mapping[str, NDArray[Any]]
 
 LINEAR_LAYERS = "linear_layers"  # metadata of initial weights: a JSON list of the layers that can be centred
 
-_PLANNED = (PHASE, SCALES, CENTRES, RATES, SCORE, PLAIN_MEAN)
+_PLANNED = (PHASE, SCALES, CENTRES, RATES, SCORE, PLAIN_MEAN, LEVEL, TUNING)
 _FRESH_RATE = 0.006
 _SMALL_MODEL_RATE = 1.5  # divided by the number of weights, each of which must move further in a small model
 _TOP_RATE = 0.12
@@ -74,9 +76,12 @@ def add_training_plan(settings: FederationSettings, weights: Weights, metadata: 
         UnsupportedModel: the study cannot fit the model's `Standardize` layer.
         SettingsError: `strategy.pretrained` names an unknown tensor.
     """
+    if BASE not in metadata:  # otherwise, a name may be one of the base
+        require_known_names(settings, weights)
     planned = {name: text for name, text in metadata.items() if name not in _PLANNED}
     if metadata.get(PLAIN_MEAN) == OWN_TRAINING:  # a fact about the task, which the weights do not show
         planned |= mark_own_training(settings)
+    planned |= _plan_level(settings, weights, read_level(metadata))
     search = plan_scale_search(settings, weights)
     if search is not None:
         search = search.model_copy(update={"version": 2 if settings.has_growing_rates else 1})
@@ -89,11 +94,7 @@ def add_training_plan(settings: FederationSettings, weights: Weights, metadata: 
     strategy = settings.strategy
     assert isinstance(strategy, FedAdaptive), "only FedAdam tunes itself"
     trained = select_trained(settings, weights, metadata)
-    pretrained = find_pretrained(trained) if strategy.pretrained is None else list(strategy.pretrained)
-    unknown = sorted(set(pretrained) - trained.keys())
-    if unknown:
-        problem = f"strategy.pretrained: expected trained tensors of the model, got {unknown[0]!r}"
-        raise SettingsError(settings.name, [f"{problem}: correct it, or remove the setting"])
+    pretrained = [] if strategy.pretrained == () else find_pretrained(trained, strategy.pretrained)  # (): one rate
 
     layers = []
     if settings.uses_dp:  # centring protects gradients from clipping and noise
@@ -105,6 +106,16 @@ def add_training_plan(settings: FederationSettings, weights: Weights, metadata: 
         rates = _choose_rates(strategy.learning_rate, trained, pretrained, layers)
         planned[RATES] = TensorRates(rates=rates, pretrained=tuple(pretrained)).model_dump_json()
     return planned
+
+
+def _plan_level(settings: FederationSettings, weights: Weights, level: Level | None) -> dict[str, str]:
+    """Return the metadata that plan a regression's level rounds, without the figures of any earlier study."""
+    if level is None or not settings.is_self_tuning or (level.is_tentative and not has_target_scaling(weights)):
+        return {}
+    has_time = count_training_rounds(settings) >= _MIN_OWN_ROUNDS
+    outputs = (OutputLevel(),) * len(level.outputs) if has_time else ()
+    planned = level.model_copy(update={"outputs": outputs})
+    return {LEVEL: planned.model_dump_json(), PHASE: OPENING_PHASE, TUNING: OPENING_TUNING}
 
 
 def select_trained(settings: FederationSettings, weights: Weights, metadata: Mapping[str, str]) -> Weights:

@@ -10,7 +10,6 @@ from fedbucket.wording import series
 
 SELF_TUNING = "strategy.self_tuning"
 TUNING_VERSION = 2  # of new studies
-VERSION_SETTINGS = ("strategy.tuning_version", "strategy.pretrained")
 DEFAULT_RATE = 0.015  # with this `strategy.learning_rate`, version 2 chooses each tensor's first rate
 MIN_TUNED_ROUNDS = 20  # with fewer rounds, the clip norm and the learning rates have no time to adapt
 MANY_CLASSES = 3  # from this number of classes on, a fixed clip norm harms a classifier's calibration, not its accuracy
@@ -103,7 +102,7 @@ def drop_conflicting_tuning(
     conflicts = [f"{path}={value}" for path, value in changes.items() if _is_conflicting_change(path, value)]
     if not conflicts:
         return dict(content), ()
-    tuning_paths = (SELF_TUNING, *VERSION_SETTINGS)
+    tuning_paths = (SELF_TUNING, "strategy.tuning_version")
     fixed_strategy = {name: value for name, value in strategy.items() if f"strategy.{name}" not in tuning_paths}
     if "table" in content:
         fixed_strategy = dict(FIXED_TABLE_STRATEGY)

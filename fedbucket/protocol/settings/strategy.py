@@ -12,6 +12,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Count, Positive
 
 Weights = Literal["examples", "uniform", "precision"]
+Pretrained = bool | tuple[str, ...] | None
 Decay = Annotated[float, Field(ge=0, lt=1)]
 
 
@@ -26,6 +27,8 @@ class StrategySettings(Document):
     keeps_state: ClassVar[bool] = False
     takes_sums: ClassVar[bool] = False
     name: str
+    pretrained: Pretrained = Field(default=None, exclude_if=lambda choice: choice is None)
+    """Whether the initial model is pretrained, or the names of its pretrained tensors or layers. None guesses."""
 
     def contradictions(self, quorum: int) -> Iterator[str]:
         """Yield the conflicts with a round that has only `quorum` accepted updates."""
@@ -70,8 +73,6 @@ class FedAdaptive(StrategySettings):
     """Whether the study adapts its clip norm and each tensor's learning rate (`protocol.settings.self_tuning`)."""
     tuning_version: Literal[1, 2] = Field(default=1, exclude_if=lambda version: version == 1)
     """With 2, self-tuning also fits `Standardize`, centres linear layers, and gives pretrained weights small steps."""
-    pretrained: tuple[str, ...] | None = Field(default=None, exclude_if=lambda names: names is None)
-    """The pretrained tensors, for `tuning_version` 2. None finds them when model 0 is built."""
     weight_decay: Annotated[float, Field(ge=0)] = Field(0.0, exclude_if=lambda decay: decay == 0)
     """λ: each step also shrinks the weights by the share ηλ (Loshchilov and Hutter, 2019)."""
 

@@ -42,6 +42,7 @@ from fedbucket.client.update import Learned
 from fedbucket.networks.pytorch.local_training import LocalTraining
 from fedbucket.networks.pytorch.privacy.audit_probes import (
     Probe,
+    list_hostile_levels,
     list_hostile_queries,
     make_neighbouring_tasks,
     make_probes,
@@ -72,6 +73,7 @@ _CANARY_DIMENSION = 64  # weights in the canary game; the guarantee does not dep
 _ROWS = 128  # rows that a probe is trained on
 _GENERAL_ROWS = 32  # rows for a probe on the general gradient path, which takes longer per row
 _PROBES = 24  # hostile models that are tried before the training game
+_LEVEL_PROBE_STEP = 3  # every third of them is also tried in level rounds
 _MIN_TRAININGS = 100  # the fewest runs per data set: fewer could refute little at a confidence of 99.99%
 _OVERSIZE_FACTOR = 10.0  # a canary that must be clipped is this many times too long
 _HOSTILE_CLIPPINGS = (HISTOGRAM, *(Clipping(norm, "step") for norm in (SMALLEST_CLIP_NORM, 1.0, 1e9)))
@@ -208,6 +210,9 @@ def _training_game(
         for probe in map(with_input_layers, candidates):
             for clipping in list_hostile_queries(probe):
                 pairs.append(_NeighbouringData(mechanism, client, probe, clipping, normals, uniforms))
+        for probe in candidates[::_LEVEL_PROBE_STEP]:
+            for regression, clipping in list_hostile_levels(probe):
+                pairs.append(_NeighbouringData(mechanism, client, regression, clipping, normals, uniforms))
     worst_pair = max(pairs, key=lambda pair: np.linalg.norm(pair.difference))
 
     def play(present: bool) -> float:

@@ -172,8 +172,10 @@ class PredictionRequest(ModelRequest):
         if not MODELS[content["model"]].uses_sums:
             _add_placeholder_ranges(content)
         notices = proposal.notices
+        entry = dictionary.entries[target]
+        if self._would_cut_amounts(content, scope) and entry.minimum is not None and entry.minimum >= 0:
+            raise _refuse_amount(content, "is never negative")
         if scope.is_private and self._leaves_link_open(content):
-            entry = dictionary.entries[target]
             content["link"] = choose_link(target, entry.minimum, entry.maximum)
             if content["link"] == "log":
                 notices = (*notices, note_log_link(target, "is never negative"))
@@ -182,6 +184,11 @@ class PredictionRequest(ModelRequest):
     def _leaves_link_open(self, content: Mapping[str, Any]) -> bool:
         """Return whether a table's content needs a link, and no option has chosen it."""
         return has_link(content) and not self.link and not self.exposure_column
+
+    def _would_cut_amounts(self, content: Mapping[str, Any], scope: Scope) -> bool:
+        """Return whether a private network would predict a number, and no option has chosen its link."""
+        is_network = content.get("task") == "regression" and not MODELS[content["model"]].uses_sums
+        return scope.is_private and is_network and not self.link
 
     def _propose_link(self, content: dict[str, Any], sites: Sites, scope: Scope) -> list[Notice]:
         """Set `never_negative` and the link from a numeric target's values, and return a note on a chosen link."""
@@ -197,6 +204,10 @@ class PredictionRequest(ModelRequest):
             text = f"{target!r} looks like an amount, but has a few negative values. May they count as 0?"
             answers = [Answer("yes, and effects multiply", "link", "log"), Answer("no", "link", "identity")]
             raise OpenQuestions([Question(target, text, answers)])
+        elif self._would_cut_amounts(content, scope) and is_amount_with_refunds(by_site, is_private=True):
+            reason = "looks like an amount"
+        if reason and self._would_cut_amounts(content, scope):
+            raise _refuse_amount(content, reason)
         if reason is None or not self._leaves_link_open(content):
             return []
         content["link"] = "log"
@@ -249,6 +260,15 @@ class PredictionRequest(ModelRequest):
 def has_link(content: Mapping[str, Any]) -> bool:
     """Return whether a table's content describes the default model of a number, which alone can have the log link."""
     return content.get("model") == DEFAULT_MODEL and content.get("task") == "regression"
+
+
+def _refuse_amount(content: Mapping[str, Any], reason: str) -> RequestError:
+    problem = (
+        f"{content['model']} cuts {content['target']!r}, which {reason}, to its range, so a private study can predict "
+        f"far too low a total. Use the model {DEFAULT_MODEL}, whose log link keeps the total. If the range covers all "
+        "values, you may choose the link identity instead"
+    )
+    return RequestError("model", problem, related=["link"])
 
 
 def _find_name(sites: Sites, field: str, name: str) -> str:

@@ -11,6 +11,7 @@ RANDOM = np.random.default_rng(0)
 # 100 steps in all
 SETTINGS = SimpleNamespace(
     rounds=10,
+    strategy=SimpleNamespace(pretrained=None),
     train=SimpleNamespace(batch_size=10, local_epochs=1, shared_moments=True, moment_weights=False, fedavg_version=1),
     client=[SimpleNamespace(id="north", examples=100)],
 )

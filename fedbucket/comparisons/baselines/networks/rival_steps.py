@@ -16,10 +16,10 @@ from fedbucket.networks.pytorch.accumulation import accumulate_gradient, densify
 from fedbucket.networks.pytorch.data.collation import Batch, collate_examples, compute_loss, nested_tensors_of_task
 from fedbucket.networks.pytorch.data.structures import map_tensors
 from fedbucket.networks.pytorch.exact_scales import fit_exact_scales
-from fedbucket.networks.pytorch.fresh_embeddings import shrink_fresh_embeddings
 from fedbucket.networks.pytorch.frozen_weights import list_frozen
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
+from fedbucket.networks.pytorch.pretrained_layers import list_pretrained, shrink_fresh_embeddings
 from fedbucket.networks.pytorch.privacy.derived_buffers import refresh_buffers
 from fedbucket.networks.pytorch.scaling.layers import apply_recorded_scaling
 from fedbucket.networks.pytorch.target_scale import adapt_output_layer
@@ -28,10 +28,11 @@ from fedbucket.networks.pytorch.tensor_digests import has_values
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm
 from fedbucket.networks.pytorch.weights import views_of
 from fedbucket.networks.tasks.code import derive_seed
-from fedbucket.networks.tasks.pretrained import choose_pretrained_rate, find_pretrained
+from fedbucket.networks.tasks.pretrained import choose_pretrained_rate
 from fedbucket.protocol.added_scaling import drop_idle_layers, list_optional_layers
 from fedbucket.protocol.scales import StandardizeTensors
 from fedbucket.protocol.settings import TrainSettings
+from fedbucket.protocol.settings.strategy import Pretrained
 from fedbucket.protocol.weights import layout
 
 State = dict[str, Tensor]
@@ -49,12 +50,14 @@ class RivalSetup:
         train: gives the seed, `gradient_clip`, and the limits on memory: `batch_size`, `micro_batch` and `precision`.
         initial: global model 0, whose weights the baseline starts from; None for the task's own.
         persons: a number for the person of each example, if persons have several.
+        pretrained: the study's `strategy.pretrained`.
     """
 
     train: TrainSettings = TrainSettings(learning_rate=USUAL_RATE)  # noqa: RUF009 - settings are frozen
     device: str = "cpu"
     initial: bytes | None = None
     persons: NDArray[Any] | None = None
+    pretrained: Pretrained = None
 
 
 def choose_batch_size(study_batch_size: int | None) -> int:
@@ -62,7 +65,7 @@ def choose_batch_size(study_batch_size: int | None) -> int:
     return min(_MAX_BATCH_SIZE, study_batch_size or _MAX_BATCH_SIZE)
 
 
-def build_initial_module(task: Task, seed: int, initial: bytes | None) -> Module:
+def build_initial_module(task: Task, seed: int, initial: bytes | None, pretrained: Pretrained = None) -> Module:
     """Return the model with the study's initial weights and scaling, and any batch norm that privacy replaces."""
     module = task.model(derive_seed(seed, "initial weights"))
     arrays = drop_idle_layers(layout.load(initial), is_fitting=True) if initial else {}
@@ -71,7 +74,7 @@ def build_initial_module(task: Task, seed: int, initial: bytes | None) -> Module
         apply_recorded_scaling(module, {name: arrays[name] for name in names})
     state = module.state_dict()
     given = [name for name in arrays.keys() & state.keys() if not has_values(state[name], arrays[name])]
-    shrink_fresh_embeddings(task, module, derive_seed(seed, "other weights"))
+    shrink_fresh_embeddings(task, module, derive_seed(seed, "other weights"), pretrained)
     for name in given:
         state[name].copy_(torch.tensor(arrays[name]))
     refresh_buffers(module)
@@ -95,7 +98,7 @@ class AdamModel:
         self._settings = setup.train.model_copy(update={"optimizer": "adam"})
         self._frozen = set(list_frozen(module))
         self.trained = {name: weight for name, weight in module.named_parameters() if weight.requires_grad}
-        self.pretrained = find_pretrained(views_of({name: weight.detach() for name, weight in self.trained.items()}))
+        self.pretrained = list_pretrained(self.trained.items(), setup.pretrained)
         self.rate_factors: list[float | Tensor] = [1.0 for _ in module.parameters()]
         self.initial_state = self.copy_state()
 
@@ -160,7 +163,7 @@ class RivalModel(AdamModel):
     """
 
     def __init__(self, task: Task, dataset: Dataset[Any], setup: RivalSetup) -> None:
-        module = build_initial_module(task, setup.train.seed, setup.initial).to(setup.device)
+        module = build_initial_module(task, setup.train.seed, setup.initial, setup.pretrained).to(setup.device)
         fit_exact_scales(task, module, dataset, setup.device)
         output_scale = adapt_output_layer(task, module, dataset, setup.device, may_centre=True)
         super().__init__(task, module, dataset, setup)

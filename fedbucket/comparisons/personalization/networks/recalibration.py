@@ -15,9 +15,9 @@ from torch.utils.data import Dataset
 from fedbucket.networks.pytorch.data.collation import Batch
 from fedbucket.networks.pytorch.data.structures import call_model, to_device
 from fedbucket.networks.pytorch.generators import keep_generators
+from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.metrics.constant import minimise
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
-from fedbucket.networks.pytorch.metrics.regression import find_regressed
 from fedbucket.networks.pytorch.metrics.risks import find_scores, with_scores
 from fedbucket.networks.pytorch.target_scale import OutputLayer, find_output_layer
 from fedbucket.networks.pytorch.task import Task
@@ -106,7 +106,9 @@ def _fit_correction(task: Task, layer: OutputLayer, predictions: list[_Predictio
     rows = sum(prediction.rows for prediction in predictions)
     scores = [find_scores(prediction.output) for prediction in predictions]
     means = _average_by_output(layer, scores)
-    is_regression = all(find_regressed(task, output, targets) is not None for output, targets, _ in predictions)
+    is_regression = all(
+        LossProbe(task.loss, output, targets).find_amounts() is not None for output, targets, _ in predictions
+    )
     shift_units = torch.ones_like(means)
     if is_regression:
         errors = [targets.reshape(own.shape) - own for own, (_, targets, _) in zip(scores, predictions, strict=True)]

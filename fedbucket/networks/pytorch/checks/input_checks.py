@@ -23,9 +23,9 @@ from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.model_building import build_global_model, build_trial_model
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row
+from fedbucket.networks.pytorch.pretrained_layers import is_untrained
 from fedbucket.networks.pytorch.scaling.observation import Recorded, record_columns
 from fedbucket.networks.pytorch.scaling.placement import add_scaling
-from fedbucket.networks.pytorch.scaling.untrained import is_untrained
 from fedbucket.networks.pytorch.standardize import (
     FOLLOWS_TRAINED_LAYER,
     Standardize,
@@ -69,7 +69,7 @@ def note_large_inputs(
             module, _ = build_trial_model(task, settings, device)
         else:
             module, _ = build_global_model(task, initial, checks_base=False)
-    must_stop = initial is not None and is_untrained(module)
+    must_stop = initial is not None and is_untrained(module, settings.strategy.pretrained)
     if not _gets_large_inputs(task, module, dataset, device):
         return []
     if must_stop:

@@ -192,7 +192,7 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
     """
     module = task.model(derive_seed(settings.train.seed, "initial weights"))
     if settings.uses_dp:
-        convert_batch_norms(module, settings.train.batch_norm)
+        convert_batch_norms(module, settings.train.batch_norm, settings.strategy.pretrained)
     elif not list_frozen(module):
         return []
     names = list(list_floating(module))

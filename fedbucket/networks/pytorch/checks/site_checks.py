@@ -85,7 +85,7 @@ def _check_examples(
 
     mechanism = mechanism_of(settings, client.id)
     if mechanism is not None:  # the study uses differential privacy (DP)
-        convert_batch_norms(module, settings.train.batch_norm)
+        convert_batch_norms(module, settings.train.batch_norm, settings.strategy.pretrained)
         check_model_for_privacy(task, module, mechanism)
     if not settings.protects_examples:  # otherwise each example is a batch, in which nothing can broadcast
         require_paired_loss(task, module, examples, client.device)

@@ -28,8 +28,9 @@ from fedbucket.networks.pytorch.model_building import GlobalModels
 from fedbucket.networks.pytorch.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
 from fedbucket.networks.pytorch.privacy.batch_norm import hold_statistics
+from fedbucket.networks.pytorch.privacy.level_plan import start_predicting
 from fedbucket.networks.pytorch.privacy.private_training import digest_rows, private_rows, reseed_held_generators
-from fedbucket.networks.pytorch.scaling.distance import balance_targets
+from fedbucket.networks.pytorch.scaling.placement import balance_targets
 from fedbucket.networks.pytorch.task import Task, load_task, take_first
 from fedbucket.networks.pytorch.training import seed_secretly
 from fedbucket.networks.tasks.code import approved_digest
@@ -100,8 +101,10 @@ class RankWorker:
 
         module, initial_model = self._models.build(task, settings, model)
         balance_targets(task, module, client.device)
-        hold_statistics(module, settings.train.batch_norm)  # batch normalisation uses its stored statistics
+        hold_statistics(module, settings.train.batch_norm, settings.strategy.pretrained)
         start_training(module.to(client.device), private=True)
+        if clipping.phase == "level":
+            start_predicting(module)
         seed_secretly(self._uniforms)
         with task.blamed("training"):
             inputs, targets = private_rows(task, dataset, client.device, client.micro_batch)

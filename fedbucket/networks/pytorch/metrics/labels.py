@@ -11,9 +11,10 @@ from torch import Tensor
 from fedbucket.learners.evaluation.table_metrics import auc
 from fedbucket.learners.results.scores import RATIO, name_label_metric
 from fedbucket.networks.pytorch.data.classes import IGNORED
+from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.metrics.calibration import is_clearly_off, warn_of_risks
 from fedbucket.networks.pytorch.metrics.omissions import record_omission
-from fedbucket.networks.pytorch.metrics.risks import find_risk_scale, find_scores, with_scores
+from fedbucket.networks.pytorch.metrics.risks import find_scores
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
@@ -41,26 +42,19 @@ def read_labels(task: Task, output: Any, targets: Any) -> Labels | None:
     is_known = (outcomes == 0) | (outcomes == 1)
     if not (is_known | outcomes.isnan() | (outcomes == -1) | (outcomes == IGNORED)).all():
         return None
-    scale = find_risk_scale(task, output, targets)
-    if scale is None and not _judges_each_output(task, output, targets):
+    probe = LossProbe(task.loss, output, targets)
+    scale = probe.find_risk_scale()
+    try:
+        if scale is None and not probe.rewards(torch.ones_like(targets)):  # as a softmax over one-hot classes
+            return None
+    except TaskError as error:
+        record_omission("the labels' auc", error)
         return None
     outputs = scores.cpu().double()
     risks = torch.full_like(outputs, math.nan)
     if scale is not None:
         risks = scale.to_risk(outputs.reshape(-1, 1)).reshape(outputs.shape)
     return Labels(outputs, risks, outcomes.where(is_known, math.nan))
-
-
-@torch.no_grad()
-def _judges_each_output(task: Task, output: Any, targets: Tensor) -> bool:
-    """Return whether raising all outputs lowers the loss of events. A softmax over one-hot classes would ignore it."""
-    trials = [with_scores(output, torch.full_like(find_scores(output), value)) for value in (0.25, 0.75)]
-    try:
-        low, high = (task.loss(trial, torch.ones_like(targets)).item() for trial in trials)
-    except TaskError as error:
-        record_omission("the labels' auc", error)
-        return False
-    return high < low and not math.isclose(low, high, rel_tol=1e-3)
 
 
 def split_labels(batches: Sequence[Labels]) -> list[Labels]:

@@ -28,6 +28,7 @@ from fedbucket.networks.pytorch.data.classes import (
 )
 from fedbucket.networks.pytorch.data.collation import Batch
 from fedbucket.networks.pytorch.data.structures import count_rows, to_device
+from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.batch_loss import compares_rows, has_no_terms
 from fedbucket.networks.pytorch.metrics.calibration import (
@@ -41,7 +42,7 @@ from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.labels import Labels, measure_labels, read_labels, warn_of_label_counts
 from fedbucket.networks.pytorch.metrics.omissions import record_omission
 from fedbucket.networks.pytorch.metrics.regression import ErrorSums, measure_errors, sum_errors
-from fedbucket.networks.pytorch.metrics.risks import find_risk_scale, rank_by_risk, select_risk_outputs
+from fedbucket.networks.pytorch.metrics.risks import rank_by_risk, select_risk_outputs
 from fedbucket.networks.pytorch.metrics.scoring import assign_jackknife_groups
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.protocol.errors import TaskError
@@ -118,7 +119,7 @@ def total_batches(
             totals.append(_total_without_risks(task, output, batch.targets, BatchTotals(loss, terms, labels), errors))
             continue
         if not totals:
-            scale = find_risk_scale(task, output, batch.targets)
+            scale = LossProbe(task.loss, output, batch.targets).find_risk_scale()
         risk_outputs = risk_outputs.double()
         predicted = float(scale.to_risk(risk_outputs).sum()) if scale else math.nan
         events = batch.targets.ravel() == 1

@@ -1,21 +1,19 @@
-"""Recognise a regression whose outputs are in its targets' units, and compute its r² and mean absolute error."""
+"""Compute r² and the mean absolute error of a regression whose outputs are in its targets' units."""
 
-import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from fedbucket.networks.pytorch.metrics.omissions import record_omission
-from fedbucket.networks.pytorch.metrics.risks import find_scores, with_scores
+from fedbucket.networks.pytorch.loss_probe import LossProbe
+from fedbucket.networks.pytorch.metrics.risks import find_scores
 from fedbucket.networks.pytorch.task import Task
-from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 
 _MAX_SEPARATE_TARGETS = 8  # more columns are taken for one quantity, such as pixels, of which some hardly vary
 _MAX_COLUMNS = 4096  # more are pooled, to save memory
-_ROUNDING = 1e-6  # of a loss, relative to another
+_ROUNDING = 1e-6  # of r²
 _CONSTANT = 1e-24  # a constant column's variance, relative to its squared mean, is smaller
 
 
@@ -35,43 +33,9 @@ class ErrorSums(NamedTuple):
     amounts: Tensor
 
 
-def find_regressed(task: Task, output: Any, targets: Any) -> Tensor | None:
-    """Return a mask of the outputs that the loss compares with their targets; None unless both have the same units.
-
-    Such a loss is 0 for the targets themselves, but not if they are shifted or doubled. It may ignore padding.
-    """
-    scores = find_scores(output)
-    if not isinstance(scores, Tensor) or not isinstance(targets, Tensor) or not scores.is_floating_point():
-        return None
-    if not scores.ndim or scores.squeeze().shape != targets.squeeze().shape:
-        return None
-    perfect = targets.reshape(scores.shape).to(torch.promote_types(scores.dtype, targets.dtype)).nan_to_num()
-    size = float(perfect.abs().mean()) or 1.0
-    shifted = (perfect + size).detach().requires_grad_()
-    try:
-        with torch.enable_grad(), warnings.catch_warnings(action="ignore"):
-            if task.loss(with_scores(output, perfect), targets) != 0:
-                return None
-            doubled_loss = task.loss(with_scores(output, 2 * perfect), targets)
-            shifted_loss = task.loss(with_scores(output, shifted), targets)
-            (slopes,) = torch.autograd.grad(shifted_loss, shifted)
-    except (TaskError, RuntimeError) as error:  # a loss need not accept these values
-        if ((perfect != 0) & (perfect != 1)).any():  # outcomes would get neither
-            record_omission("r2 and mae", error)
-        return None
-
-    is_compared = slopes.nan_to_num() != 0
-    ignores_scale = doubled_loss == 0 and perfect[is_compared].any()
-    ignores_level = not shifted_loss >= _ROUNDING * doubled_loss
-    ignores_more_than_padding = len(torch.unique(perfect[~is_compared])) > 1
-    if ignores_scale or ignores_level or ignores_more_than_padding:
-        return None
-    return is_compared
-
-
 def sum_errors(task: Task, output: Any, targets: Any) -> ErrorSums | None:
-    """Return a batch's sums; None unless `find_regressed` recognises it."""
-    mask = find_regressed(task, output, targets)
+    """Return a batch's sums; None unless the loss compares amounts."""
+    mask = LossProbe(task.loss, output, targets).find_amounts()
     if mask is None:
         return None
     columns = mask[0].numel() if mask[0].numel() <= _MAX_COLUMNS else 1

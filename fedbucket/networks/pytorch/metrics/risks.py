@@ -1,24 +1,10 @@
-"""Recognise a model of a yes-or-no outcome, and find out from its loss how its outputs stand for risks.
+"""Recognise a model of a yes-or-no outcome. Its output may be a logit, a probability or a logarithm."""
 
-An output may be a logit, a probability or a logarithm. On the right scale, the slopes of the losses of "no" and "yes"
-have a ratio that is proportional to the odds (Shuford, Albert and Massengill, 1966). That holds for every loss that
-estimates a probability, also with class weights.
-"""
-
-import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-
-from fedbucket.learners.results.scores import RATIO
-from fedbucket.networks.pytorch.metrics.omissions import record_omission
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.protocol.errors import TaskError
-
-_TRIAL_RISKS = (0.1, 0.6)
-_TOLERANCE = 0.02  # relative; it allows for half precision
 
 
 class RiskScale(NamedTuple):
@@ -32,7 +18,7 @@ def _both_classes(risks: Tensor) -> Tensor:
     return torch.stack([1 - risks, risks], dim=1)
 
 
-_SCALES = {  # by the number of outputs
+RISK_SCALES = {  # by the number of outputs
     1: (
         RiskScale(torch.logit, lambda outputs: outputs[:, 0].sigmoid()),
         RiskScale(torch.clone, lambda outputs: outputs[:, 0]),
@@ -79,38 +65,3 @@ def rank_by_risk(outputs: Tensor) -> Tensor:
     if outputs.shape[1] == 1:
         return outputs[:, 0]
     return outputs[:, 1] - outputs[:, 0]
-
-
-def find_risk_scale(task: Task, output: Any, targets: Tensor) -> RiskScale | None:
-    """Return the scale of a risk model's outputs; None if its loss estimates no probability, as a hinge loss."""
-    outputs_per_target = find_scores(output).numel() // targets.numel()
-    scales = _SCALES[outputs_per_target]
-    failures: list[object] = []
-    for scale in scales:
-        try:
-            low, high = (_compare_slopes(task, scale, output, targets, risk) for risk in _TRIAL_RISKS)
-        except (TaskError, RuntimeError) as error:  # a loss may reject a value of another scale
-            failures.append(error)
-            continue
-        if 0 < low < math.inf and math.isclose(low, high, rel_tol=_TOLERANCE):
-            return scale
-        if math.isnan(low):
-            failures.append("The loss has no slope on a batch with one outcome, so the outputs' scale is unknown.")
-    if len(failures) == len(scales):
-        record_omission(f"{RATIO}, nor test the calibration", failures[0])
-    return None
-
-
-@torch.enable_grad()
-def _compare_slopes(task: Task, scale: RiskScale, output: Any, targets: Tensor, risk: float) -> float:
-    """Return the ratio of the two outcomes' slopes at this risk, divided by its odds."""
-    scores = find_scores(output)
-    slopes = []
-    for outcome in (0, 1):
-        risks = torch.full((targets.numel(),), risk, requires_grad=True)
-        trial_scores = scale.to_output(risks).to(scores.dtype).reshape(scores.shape)
-        loss = task.loss(with_scores(output, trial_scores), torch.full_like(targets, outcome))
-        (gradient,) = torch.autograd.grad(loss, risks)
-        slopes.append(gradient.sum())
-    odds = risk / (1 - risk)
-    return float(-slopes[0] / slopes[1] / odds)

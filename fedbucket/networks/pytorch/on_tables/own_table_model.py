@@ -18,8 +18,9 @@ from torch.nn import Module
 from fedbucket.files import private_scratch
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.networks.pytorch.generators import keep_generators
+from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
-from fedbucket.networks.pytorch.metrics.risks import find_risk_scale, find_scores, select_risk_outputs
+from fedbucket.networks.pytorch.metrics.risks import find_scores, select_risk_outputs
 from fedbucket.networks.pytorch.task import Task, load_task
 from fedbucket.networks.pytorch.weights import load_into
 from fedbucket.protocol.errors import TaskError
@@ -185,7 +186,7 @@ def _are_trial_targets(table: Table, batches: list[Any], row_count: int) -> bool
 def _find_risk_decoder(task: Task, output: Any, targets: Tensor) -> tuple[Decode, tuple[Notice, ...]]:
     scale = None
     if select_risk_outputs(output, targets) is not None:
-        scale = find_risk_scale(task, output, targets)
+        scale = LossProbe(task.loss, output, targets).find_risk_scale()
     if scale is None:
         return partial(_pair_with_complement, _rank_as_risk), (_NO_RISK_SCALE,)
     return partial(_pair_with_complement, scale.to_risk), ()

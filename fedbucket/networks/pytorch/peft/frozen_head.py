@@ -8,15 +8,16 @@ from typing import Any
 from torch import nn
 
 from fedbucket.networks.pytorch.peft.peft_models import has_adapter
+from fedbucket.networks.pytorch.pretrained_layers import list_pretrained
 from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.tasks.pretrained import is_untrained_layer
 from fedbucket.protocol.errors import UnsupportedModel
+from fedbucket.protocol.settings.strategy import Pretrained
 from fedbucket.protocol.visible import escape_invisible
 
 _LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
 
-def require_trained_head(task: Task, module: nn.Module) -> None:
+def require_trained_head(task: Task, module: nn.Module, choice: Pretrained = None) -> None:
     """Raise UnsupportedModel if a model has a PEFT adapter, and its last layer is frozen and looks untrained."""
     layers = [(name, layer) for name, layer in module.named_modules() if isinstance(layer, _LAYERS)]
     if not layers or not has_adapter(module):
@@ -24,9 +25,8 @@ def require_trained_head(task: Task, module: nn.Module) -> None:
     name, head = layers[-1]  # an adapter's layers, and PEFT's trained copy, come after the layer that they replace
     if any(weight.requires_grad for weight in head.parameters()) or _belongs_to_base(head, module):
         return
-    weight = head.weight.detach().float().cpu().numpy()
-    bias = None if head.bias is None else head.bias.detach().float().cpu().numpy()
-    if is_untrained_layer(weight, bias):
+    tensors = list(head.named_parameters(name))
+    if not list_pretrained(tensors) and not list_pretrained(tensors, choice):  # names may omit what is frozen
         short_name = escape_invisible(name.rpartition("base_model.model.")[2])
         raise UnsupportedModel(
             f"{task.path}: the model's last layer, {short_name}, looks random, and PEFT has frozen it, so it would "

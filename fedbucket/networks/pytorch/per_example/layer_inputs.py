@@ -15,13 +15,21 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.client.privacy.bounded_step import INPUTS
-from fedbucket.client.privacy.input_statistics import Values, classify_sizes, count_bins, describe_offsets
+from fedbucket.client.privacy.input_statistics import (
+    Values,
+    classify_sizes,
+    count_bins,
+    describe_offsets,
+    describe_residuals,
+)
 from fedbucket.networks.pytorch.per_example.gradients import Gradient, Sums, Validity, linear_gradient
 from fedbucket.networks.pytorch.per_example.layer_hooks import Layer
-from fedbucket.networks.pytorch.scaling.observation import ColumnRecorder, Recorded
+from fedbucket.networks.pytorch.scaling.observation import ColumnRecorder, Recorded, follows_layer
 from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery
 from fedbucket.protocol.centres import Centres
 from fedbucket.protocol.clipping import InputQuery
+from fedbucket.protocol.errors import UnsupportedModel
+from fedbucket.protocol.level import Level
 from fedbucket.protocol.scales import ScaleSearch
 
 _MAX_BINS = 2**16  # of the histograms that are counted together, so that they fit into the CPU cache
@@ -33,6 +41,8 @@ def make_observer(model: nn.Module, query: InputQuery | None) -> "InputObserver"
         return _CentreObserver(model, query)
     if isinstance(query, ScaleQuery):
         return _ScaleObserver(model, query)
+    if isinstance(query, Level):
+        return _LevelObserver(model, query)
     return InputObserver()
 
 
@@ -152,6 +162,41 @@ class _ScaleObserver(InputObserver):
         if isinstance(self._query, FirstLook):
             return [_Vectors(torch.from_numpy(classify_sizes(self._query, parts)).to(device))]
         return [_Histograms(parts, device, self._query)]
+
+
+class _LevelObserver(InputObserver):
+    def __init__(self, model: nn.Module, level: Level) -> None:
+        layer = dict(model.named_modules()).get(level.layer)
+        if not isinstance(layer, nn.Linear):
+            raise UnsupportedModel(f"layer {level.layer!a}: expected a regression's linear layer; nothing was charged")
+        self.size = level.size
+        self._level = level
+        self._layer = layer
+        self._recorded: Recorded = {}
+        self._outputs: list[Tensor] = []
+
+    @contextmanager
+    def watch(self, recorded: Recorded, *, has_taps: bool) -> Iterator[None]:
+        self._recorded = recorded
+        try:
+            with self._layer.register_forward_hook(lambda _, __, own: self._outputs.append(own.detach().clone())):
+                yield
+        finally:
+            self._recorded, self._outputs = {}, []
+
+    def record_targets(self, output: Any, targets: Any) -> None:
+        parts = (*self._outputs, output, targets)
+        is_one_row = all(isinstance(part, Tensor) and part.numel() == len(self._level.outputs) for part in parts)
+        if len(self._outputs) == 1 and is_one_row:
+            own, output, targets = (part.detach().reshape(-1).double() for part in parts)
+            residuals = torch.where(follows_layer(own, output), targets - output, torch.nan)
+            self._recorded[INPUTS] = torch.stack([residuals, targets])
+
+    def describe(self, recorded: Recorded, slots: int, device: torch.device) -> list[Gradient]:
+        if INPUTS not in recorded:
+            return []
+        residuals, targets = to_values(recorded[INPUTS]).reshape(slots, 2, -1).swapaxes(0, 1)
+        return [_Vectors(torch.from_numpy(describe_residuals(self._level, residuals, targets)).to(device))]
 
 
 def list_columns(recorder: ColumnRecorder, recorded: Recorded, slots: int) -> list[Values]:

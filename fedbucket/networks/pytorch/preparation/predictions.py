@@ -12,7 +12,8 @@ from fedbucket.client.privacy.input_statistics import Values
 from fedbucket.networks.pytorch.data.classes import align_classes, predicts_next_token
 from fedbucket.networks.pytorch.data.collation import Batch
 from fedbucket.networks.pytorch.data.structures import call_model, to_device
-from fedbucket.networks.pytorch.metrics.risks import find_scores, with_scores
+from fedbucket.networks.pytorch.loss_probe import LossProbe
+from fedbucket.networks.pytorch.metrics.risks import find_scores
 from fedbucket.networks.pytorch.per_example.example_memory import MemoryMeter, count_bytes, count_usable_bytes
 from fedbucket.networks.pytorch.per_example.layer_inputs import to_values
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck
@@ -23,9 +24,6 @@ from fedbucket.protocol.errors import TaskError
 Form = Literal["indices", "one-hot", "outcomes", "other"]
 
 _MAX_OUTPUTS = 1000  # more are a vocabulary or an image
-_LOW_SCORE = 0.25  # valid as a logit and as a probability
-_HIGH_SCORE = 0.75
-_LOSS_TOLERANCE = 1e-4
 
 
 class Predictions(NamedTuple):
@@ -131,14 +129,10 @@ def _find_form(task: Task, output: Any, targets: Any) -> Form:
 
 def _rewards(task: Task, output: Any, targets: Tensor, select: Callable[[Tensor], Tensor]) -> bool:
     """Return whether raising the selected scores lowers the loss of these targets."""
-    low = torch.full_like(find_scores(output), _LOW_SCORE)
-    high = low.clone()
-    select(high).fill_(_HIGH_SCORE)
     try:
-        before, after = (task.loss(with_scores(output, trial), targets).item() for trial in (low, high))
+        return LossProbe(task.loss, output, targets).rewards(targets, select)
     except TaskError:
         return False
-    return before - after > _LOSS_TOLERANCE * abs(before)
 
 
 def join_predictions(batches: Sequence[Predictions | None]) -> Predictions | None:

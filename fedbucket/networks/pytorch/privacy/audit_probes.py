@@ -21,6 +21,7 @@ from fedbucket.networks.pytorch.standardize import Standardize
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.protocol.centres import SMALLEST_RADIUS, CentredLayer, Centres
 from fedbucket.protocol.clipping import Clipping
+from fedbucket.protocol.level import Level, OutputLevel
 from fedbucket.protocol.privacy.sensitivity import Adjacency
 from fedbucket.protocol.scales import Column, ScaleSearch
 
@@ -31,7 +32,7 @@ _WEIGHT_SCALES = (1e18, 1e-42, 1.0)  # exploding, denormal, ordinary
 
 
 class Probe(NamedTuple):
-    """A model with its inputs, shape (n, …), and their classes, shape (n,)."""
+    """A model with its inputs, shape (n, …), and their classes, shape (n,), or a regression's targets."""
 
     model: nn.Module
     inputs: Tensor
@@ -56,6 +57,8 @@ def _build_task(probe: Probe, selection: slice | list[int]) -> Task:
     module = ModuleType("probe")  # stands in for a task file, which defines model() and data(source, split)
     module.__dict__["model"] = lambda: copy.deepcopy(probe.model)
     module.__dict__["data"] = lambda _, split: rows if split == "train" else None
+    if probe.targets.is_floating_point():
+        module.__dict__["loss"] = nn.functional.mse_loss
     return Task(Path(__file__), module)
 
 
@@ -123,6 +126,14 @@ def list_hostile_queries(probe: Probe) -> Iterator[Clipping]:
     for centre, radius in ((0.0, SMALLEST_RADIUS), (_MAGNIFICATION, 1.0)):
         layers = [CentredLayer(name=name, centre=(centre,) * width, radius=radius) for name, width in widths.items()]
         yield Clipping(1.0, "step", Centres(layers=tuple(layers)))
+
+
+def list_hostile_levels(probe: Probe) -> Iterator[tuple[Probe, Clipping]]:
+    """Yield level rounds, each with the probe as a regression of two outputs."""
+    targets = nn.functional.one_hot(probe.targets, num_classes=2).float()
+    regression = with_input_layers(probe)._replace(targets=targets)
+    for bound in (None, SMALLEST_RADIUS, 1.0):
+        yield regression, Clipping(1.0, "level", Level(layer="2", outputs=(OutputLevel(bound=bound),) * 2))
 
 
 def _draw_size(generator: torch.Generator) -> int:

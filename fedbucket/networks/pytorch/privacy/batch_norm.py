@@ -17,27 +17,28 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training, uses_batch_statistics
+from fedbucket.networks.pytorch.pretrained_layers import list_pretrained
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm, is_instance_norm
 from fedbucket.networks.tasks.normalisation import GROUPS
 from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel
+from fedbucket.protocol.settings.strategy import Pretrained
 from fedbucket.protocol.settings.train import BatchNormChoice
 
 _MAX_GROUPS = 32
 _MIN_CHANNELS_PER_GROUP = 4
 _MIN_FEATURES = 3  # normalising two numbers together leaves only a sign, and normalising one number leaves nothing
-_UNTRAINED_TOLERANCE = 1e-4  # statistics this close to their initial mean 0 and variance 1 count as untrained
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 
-def convert_batch_norms(model: nn.Module, choice: BatchNormChoice) -> None:
+def convert_batch_norms(model: nn.Module, choice: BatchNormChoice, pretrained: Pretrained = None) -> None:
     """Prepare an initial model for private training, in place; raises UnsupportedModel if `choice` is impossible."""
-    for layer in _find_layers_using_batch_statistics(model).values():
-        if _needs_groups(layer, choice):
+    for name, layer in _find_layers_using_batch_statistics(model).items():
+        if _needs_groups(layer, choice, _is_pretrained(name, layer, pretrained)):
             _convert(layer, _count_groups(layer))
-    hold_statistics(model, choice)
+    hold_statistics(model, choice, pretrained)
 
 
-def hold_statistics(model: nn.Module, choice: BatchNormChoice) -> None:
+def hold_statistics(model: nn.Module, choice: BatchNormChoice, pretrained: Pretrained = None) -> None:
     """Make the unconverted layers of a global model use their stored statistics, also in training mode.
 
     Raises:
@@ -49,7 +50,7 @@ def hold_statistics(model: nn.Module, choice: BatchNormChoice) -> None:
                 f'train.batch_norm: is "stored", but layer {name!r} has no stored statistics: use "auto" or "group"'
             )
     for name, layer in _find_layers_using_batch_statistics(model).items():
-        if _needs_groups(layer, choice):
+        if _needs_groups(layer, choice, _is_pretrained(name, layer) or _is_pretrained(name, layer, pretrained)):
             raise UnsupportedModel(
                 f"layer {name!r}: expected a global model in which this {type(layer).__name__} is converted to "
                 "GroupNorm. The coordinator converts it if it starts the study with --task, "
@@ -79,7 +80,7 @@ def lacks_statistics(layer: nn.Module) -> bool:
     was_converted = hasattr(layer, GROUPS)
     if was_converted:
         return True
-    return is_batch_norm(layer) and _is_untrained(layer)
+    return is_batch_norm(layer) and not _is_pretrained("", layer)
 
 
 def _find_layers_using_batch_statistics(model: nn.Module) -> dict[str, Any]:
@@ -88,7 +89,7 @@ def _find_layers_using_batch_statistics(model: nn.Module) -> dict[str, Any]:
     return {name: layer for name, layer in model.named_modules() if uses_batch_statistics(layer)}
 
 
-def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
+def _needs_groups(layer: Any, choice: BatchNormChoice, is_pretrained: bool) -> bool:
     """Return whether a layer must become a GroupNorm. "auto" converts layers whose statistics were never trained."""
     if not layer.track_running_stats or layer.running_var is None:  # it has no stored statistics to use
         return True
@@ -98,15 +99,13 @@ def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
         return False
     if isinstance(layer, nn.BatchNorm1d) and layer.num_features < _MIN_FEATURES:
         return False
-    return _is_untrained(layer)
+    return not is_pretrained
 
 
-def _is_untrained(layer: Any) -> bool:
-    if layer.running_var is None:
-        return True
-    mean_shift = layer.running_mean.abs().max()
-    variance_shift = (layer.running_var - 1).abs().max()
-    return bool(max(mean_shift, variance_shift) < _UNTRAINED_TOLERANCE)
+def _is_pretrained(name: str, layer: nn.Module, choice: Pretrained = None) -> bool:
+    """Return whether a layer's statistics are pretrained. The user may say so by any of the layer's names."""
+    tensors = [*layer.named_buffers(name), *(layer.named_parameters(name) if choice else ())]
+    return bool(list_pretrained(tensors, choice))
 
 
 def _count_groups(layer: Any) -> int:

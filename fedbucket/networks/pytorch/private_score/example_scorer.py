@@ -18,7 +18,8 @@ from fedbucket.networks.pytorch.data.classes import IGNORED, align_classes, pred
 from fedbucket.networks.pytorch.data.hugging_face import call_on_output
 from fedbucket.networks.pytorch.data.object_graph import replace_tensors
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors
-from fedbucket.networks.pytorch.metrics.risks import RiskScale, find_risk_scale, find_scores, with_scores
+from fedbucket.networks.pytorch.loss_probe import LossProbe
+from fedbucket.networks.pytorch.metrics.risks import RiskScale, find_scores, with_scores
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck, guard_values
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser
@@ -152,7 +153,7 @@ def _may_be_risks(outputs: Tensor, targets: Tensor) -> bool:
 
 def _find_scale(task: Task, container: Any, outputs: Tensor, targets: Tensor) -> RiskScale | None:
     output = container(logits=outputs) if container else outputs
-    scale = find_risk_scale(task, output, targets)
+    scale = LossProbe(task.loss, output, targets).find_risk_scale()
     if scale is None or (outputs.numel() == len(targets) and _fits_amounts(task, scale, output, targets)):
         return None
     return scale

@@ -74,7 +74,7 @@ class TargetScaling(AddedScaling):
     """Turns its host's output z into centre + scale·z, in the unit of the targets.
 
     Attributes:
-        degree: the loss's degree (`scaling.distance`), while a regression is trained. Each output's gradient is then
+        degree: the loss's degree (`loss_probe.Distance`), while a regression is trained. Each output's gradient is then
             divided by scale^degree, so that all targets train as if they were standardised.
     """
 

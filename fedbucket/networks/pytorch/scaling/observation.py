@@ -108,9 +108,17 @@ class ColumnRecorder:
         self._outputs = {}
 
 
+def follows_layer(own: Tensor, output: Tensor) -> Tensor:
+    """Return whether each of a model's outputs is a layer's `own`, perhaps after a ReLU or a softplus."""
+    return _is_direct(own, output) | ((output - functional.softplus(own)).abs() <= _ROUNDING * output)
+
+
+def _is_direct(own: Tensor, output: Tensor) -> Tensor:
+    return (output == own) | (output == own.relu())
+
+
 def _trace_back(own: Tensor, output: Tensor, targets: Tensor) -> Tensor:
-    """Return the layer's outputs that would give the targets; NaN unless only a ReLU or a softplus can follow it."""
-    is_direct = (output == own) | (output == own.relu())
-    is_softplus = (output - functional.softplus(own)).abs() <= _ROUNDING * output
+    """Return the layer's outputs that would give the targets; NaN unless the model's output `follows_layer`."""
     before_softplus = targets + (-(-targets).expm1()).log()
-    return torch.where(is_direct, targets, torch.where(is_softplus, before_softplus, torch.nan))
+    values = torch.where(_is_direct(own, output), targets, before_softplus)
+    return torch.where(follows_layer(own, output), values, torch.nan)

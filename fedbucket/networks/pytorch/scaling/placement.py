@@ -3,16 +3,17 @@
 from torch import nn
 
 from fedbucket.networks.pytorch.devices import find_module_device
+from fedbucket.networks.pytorch.loss_probe import probe_distance
+from fedbucket.networks.pytorch.pretrained_layers import is_untrained
 from fedbucket.networks.pytorch.scaling.data_flow import Ends, find_ends
-from fedbucket.networks.pytorch.scaling.distance import measure_degree
 from fedbucket.networks.pytorch.scaling.layers import (
+    TargetScaling,
     add_layer,
     can_scale_whole_output,
     count_scaled_columns,
     find_added_layers,
     pads_with_zeros,
 )
-from fedbucket.networks.pytorch.scaling.untrained import is_untrained
 from fedbucket.networks.pytorch.standardize import find_standardize
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.tasks.training_plan import can_add_scaling
@@ -36,18 +37,28 @@ def add_scaling(task: Task, model: nn.Module, settings: FederationSettings, *, k
         host = model
         outputs = ends.joined_outputs
     device = task.device or find_module_device(model)
-    if outputs and (not knows_loss or measure_degree(task, outputs, device) is not None):
+    if outputs and (not knows_loss or probe_distance(task, outputs, device) is not None):
         add_layer(host, TARGET_SCALING, outputs)
 
 
 def add_input_scaling(task: Task, model: nn.Module, settings: FederationSettings) -> Ends | None:
     """Add only the layers for inputs, which trials need. Return the model's ends; None if it keeps its units."""
-    if not can_add_scaling(settings) or task.trains_itself or find_added_layers(model) or not is_untrained(model):
+    if not can_add_scaling(settings) or task.trains_itself or find_added_layers(model):
+        return None
+    if not is_untrained(model, settings.strategy.pretrained):
         return None
     ends = find_ends(model)
     if find_standardize(model) is None:
         _add_to_hosts([model.get_submodule(name) for name in ends.first], settings)
     return ends
+
+
+def balance_targets(task: Task, model: nn.Module, device: str) -> None:
+    """Let a model with scaled targets train as if they were standardised."""
+    for layer in model.modules():
+        if isinstance(layer, TargetScaling):
+            distance = probe_distance(task, layer.features, device)
+            layer.degree = None if distance is None else distance.degree
 
 
 def _add_to_hosts(hosts: list[nn.Module], settings: FederationSettings) -> None:

@@ -14,7 +14,7 @@ from fedbucket.networks.pytorch.model_building import GlobalModels, build_global
 from fedbucket.networks.pytorch.per_example.lazy_rows import split_stacked
 from fedbucket.networks.pytorch.per_example.row_loading import lazy_rows
 from fedbucket.networks.pytorch.privacy.private_steps import one_step
-from fedbucket.networks.pytorch.scaling.distance import balance_targets
+from fedbucket.networks.pytorch.scaling.placement import balance_targets
 from fedbucket.networks.pytorch.task import task_of
 from fedbucket.protocol.added_scaling import FirstLook, Size
 from fedbucket.protocol.clipping import STATISTICS, Clipping, read_clipping

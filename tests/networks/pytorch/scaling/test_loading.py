@@ -122,6 +122,7 @@ FOLDING = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:Using padding='same' with even kernel")
 @pytest.mark.parametrize(("build", "shape"), FOLDING.values(), ids=FOLDING)
 def test_plain_weights_load_strictly_and_predict_the_same(build, shape):
     loaded = build_global(build).load_into(build()).eval()

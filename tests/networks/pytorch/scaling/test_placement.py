@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional
 
 from fedbucket import Standardize
-from fedbucket.networks.pytorch.scaling.distance import measure_degree
+from fedbucket.networks.pytorch.loss_probe import probe_distance
 from fedbucket.networks.pytorch.task import task_of
 from fedbucket.protocol.added_scaling import list_added_layers
 from tests.support.neural.raw_data import Towers, build_first_model
@@ -119,7 +119,8 @@ DEGREES = {
 
 @pytest.mark.parametrize(("loss", "degree"), DEGREES.values(), ids=DEGREES)
 def test_only_a_distance_has_a_degree(loss, degree):
-    assert measure_degree(task_of({"model": print, "data": print, "loss": loss}, version=""), 1) == degree
+    distance = probe_distance(task_of({"model": print, "data": print, "loss": loss}, version=""), 1)
+    assert (distance and distance.degree) == degree
 
 
 @pytest.mark.parametrize("is_copy", [False, True])
