@@ -5,6 +5,7 @@ docs_dir: .cache/site
 site_dir: build/site
 use_directory_urls: false
 exclude_docs: |
+  /benchmarks/**/*.*
   /examples/**/*.*
   /infra/**/*.*
   !*.md

@@ -22,7 +22,7 @@ def python(*arguments):
 
 
 def test_released_and_documented_names_lead_to_a_program():
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/*/*.md")]
     text = "\n".join(page.read_text() for page in pages)
     documented = re.findall(r"python -m benchmarks\.([\w.]*\w)", text)
     for name in {*RELEASED.split(), *documented}:

@@ -47,7 +47,8 @@ from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import CLIENTS, federation_settings
 
 ROOT = Path(__file__).parents[2]
-_PAGES = (path for under in (".", "docs/**", "infra/**", "examples/**") for path in ROOT.glob(f"{under}/*.md"))
+_FOLDERS = (".", "docs/**", "infra/**", "examples/**", "benchmarks/*")
+_PAGES = (path for under in _FOLDERS for path in ROOT.glob(f"{under}/*.md"))
 DOCUMENTS = sorted(path for path in _PAGES if ".terraform" not in path.parts)
 FORMAT = (ROOT / "docs" / "specification" / "format.md").read_text(encoding="utf-8")
 SETTINGS = (ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf-8")
