@@ -19,7 +19,7 @@ REASONS: Mapping[str, str] = {
     "stopped": "the coordinator stopped it, and the last round was discarded",
     "abandoned": "too few sites remained for a quorum, and the last round was discarded",
     "declined": "too few sites remained to start it",
-    "unapproved": "too few sites approved it in time",
+    "unapproved": "too few sites approved it in full and in time",
 }
 """Why a federation ended before all its rounds were done."""
 

@@ -248,7 +248,7 @@ def _relay_study(
         return None
 
     _check_clock(member, federation, approval)
-    if approval is not None and opening is None:
+    if approval is not None and opening is None and not _has_lapsed(member, approval):
         _relay_decision(member, settings, approval, on_ready)
         on_decided()
     has_left = _send_departure_if_left(member, federation, approval)
@@ -259,6 +259,11 @@ def _relay_study(
     if opening is None or not is_in_opening:  # the study has not started, or has started without this member
         return None
     return settings, approval, opening
+
+
+def _has_lapsed(member: Member, approval: Approval) -> bool:
+    """Return whether an approval has expired or been withdrawn. The parent then gets only the departure."""
+    return approval.answer == "ready" and departure_reason(member, approval.federation, approval) is not None
 
 
 def _check_clock(member: Member, federation: str, approval: Approval | None) -> None:
@@ -308,11 +313,9 @@ def _relay_refusal(member: Member, federation: str) -> bool:
     approval = find_approval(member, federation)
     if approval is None:
         return False
-    if opening is None and has_ended(member, federation):
+    if opening is None and approval.answer != "ready":
         check_approval_is_own(member, federation, approval)
-        # The participation has ended, so an answer of "ready" has expired or been withdrawn, and must not be sent.
-        answer = "declined" if approval.answer == "ready" else approval.answer
-        _send_decision(member, federation, partial(_sign_decision, member, approval, answer))
+        _send_decision(member, federation, partial(_sign_decision, member, approval, approval.answer))
         return True
     return _send_departure_if_left(member, federation, approval)
 
@@ -404,8 +407,6 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
     check_approval(member, settings, approval)
     if approval.answer != "ready":
         return _sign_decision(member, approval, approval.answer)
-    if departure_reason(member, settings.name, approval):
-        return _sign_decision(member, approval, "declined")
 
     require_version(member.state, settings.name)
     require_current_methods(settings)

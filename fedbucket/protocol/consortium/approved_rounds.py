@@ -45,3 +45,8 @@ def can_give_model(settings: FederationSettings, limits: Iterable[int | None]) -
     """
     rounds = count_rounds_with_quorum(settings, limits)
     return rounds == settings.total_rounds or rounds >= count_rounds_for_model(settings)
+
+
+def rules_out_model(settings: FederationSettings, limit: int) -> bool:
+    """Return whether one client's approval of only `limit` rounds leaves no model, even if the others approve all."""
+    return not can_give_model(settings, [limit, *[None] * (len(settings.roster) - 1)])

@@ -136,7 +136,7 @@ class Opening(Message):
         outcome: "declined" if the clients' answers rule out a start, and "unapproved" if too few approved in time.
         ready: the decisions of the clients that take part; empty unless the study started.
         declined: the code of each client that refused. "invalid" stands for a damaged or wrongly signed decision.
-            "budget" is also used for a client that approved only some rounds, if these were too few for a model.
+            Before 0.14.0, "budget" also stood for an approval of too few rounds.
         silent: the clients that had not answered.
     """
 

@@ -124,13 +124,14 @@ def describe_decision(review: Review) -> str:
     extent = ""
     if approval.rounds:  # None approves all rounds
         extent = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds"
-    ending = ""
-    if review.decision != "approved":
-        ending = f" The approval has ended: {review.decision}."
-    revocation = review.revocation
-    if revocation is not None:
-        ending = f" Withdrawn by {revocation.approver} on {format_time(revocation.decided_at)}."
-    return f"Approved{extent} {by_whom_and_when}, valid until {format_time(approval.expires_at)}.{ending}"
+    if review.decision == "approved":
+        return f"Approved{extent} {by_whom_and_when}, valid until {format_time(approval.expires_at)}."
+    ending = capitalize_first(review.decision)
+    if review.revocation is not None:
+        ending = f"Withdrawn by {review.revocation.approver} on {format_time(review.revocation.decided_at)}"
+    elif review.decision == "expired":
+        ending += f" on {format_time(approval.expires_at)}"
+    return f"{ending}. The approval was given{extent} {by_whom_and_when}."
 
 
 def format_time(seconds: float) -> str:
