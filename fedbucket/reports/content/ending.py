@@ -3,9 +3,15 @@
 `run.finished` holds the reason why the run ended, such as "stopped". It is None while the run continues.
 """
 
+from collections.abc import Mapping
 from datetime import date
 
+from fedbucket.aggregator.summary import VOID_ROUNDS
+from fedbucket.learners.kinds import kind_of
 from fedbucket.protocol import endings
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import FINAL
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content.facts import RunFacts
 from fedbucket.wording import capitalize_first, count
 
@@ -47,6 +53,25 @@ def never_started(run: RunFacts) -> bool:
 def has_failed(run: RunFacts) -> bool:
     """Return whether the run is unfinished, was abandoned, was ended by void rounds, or ended with a warning."""
     return run.finished in {None, "void", "abandoned"} or run.warning is not None
+
+
+def warn_of_unfinished_model(metadata: Mapping[str, str], settings: FederationSettings | None) -> list[Notice]:
+    """Return a warning unless a global model's metadata show that its study ended as agreed, or name no round."""
+    reason = metadata.get(FINAL)
+    if "round" not in metadata or reason not in (None, "void", *endings.DISCARDING):
+        return []
+    if reason is None:
+        return [Notice("unfinished", f"This is model {metadata['round']} of the study and not its final model.")]
+    lost_rounds = VOID_ROUNDS if reason == "void" else 1
+    completed = max(int(metadata["round"]) - lost_rounds, 0)
+    plan = kind_of(settings).plan if settings and settings.uses_sums else ()
+    defects = []
+    if any(not planned.held_out for planned in plan[completed:]):  # the rounds on held-out rows only evaluate
+        defects.append("is unfinished")
+    if any(planned.held_out for planned in plan) and not any(planned.held_out for planned in plan[:completed]):
+        defects.append("was never evaluated")
+    state = " and ".join(defects) or "may be unfinished"
+    return [Notice("unfinished", f"The study ended early: {endings.REASONS[reason]}. Its model {state}.")]
 
 
 def format_date(run: RunFacts) -> str:

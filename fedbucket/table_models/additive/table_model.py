@@ -68,6 +68,7 @@ class AdditiveTableModel(TableModel):
         study_noise: the standard deviation of the noise in a total that spends the whole budget.
         missing_from_histograms: the sites that missed the round that counts each column's values. Those counts weight
             the importances, and give the averages.
+        early_leavers: the sites that sent updates, but none in the rounds that determine their effect.
     """
 
     predictor: AdditiveModel
@@ -76,6 +77,7 @@ class AdditiveTableModel(TableModel):
     site_effects_score: float | None = None
     study_noise: float = 0.0
     missing_from_histograms: MissingSites | None = None
+    early_leavers: tuple[str, ...] = ()
     is_row_independent = True
 
     @property
@@ -152,6 +154,8 @@ class AdditiveTableModel(TableModel):
             client = make_id(str(client))  # the caller gave the site's name instead of its id
         if client not in self.sites:
             sentence = f"The model was fitted without rows of {client} and predicts for the average site."
+            if client in self.early_leavers:
+                sentence = f"The model has the early updates of {client}, but predicts for the average site."
             notices.append(Notice("mean-intercept", sentence, remedy="Validate it on that site's rows first."))
         # `warnings` repeats notices as text. Clear it, or the constructor would bring the dropped notices back.
         return replace(self, predictor=self.predictor.at_site(client), notices=tuple(notices), warnings=())
@@ -255,6 +259,7 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
         site_effects_score=site_effects_score,
         study_noise=estimate_study_noise(table, state),
         missing_from_histograms=missing_from_histograms,
+        early_leavers=tuple(site for site, missed in file.absences.missed.items() if missed != file.absences.rounds),
     )
 
 

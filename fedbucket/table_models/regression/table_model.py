@@ -28,10 +28,11 @@ from fedbucket.table_models.regression.private_fit.state import ClippedState
 from fedbucket.table_models.regression.state import RegressionState
 from fedbucket.table_models.regression.status import FitStatus, Withheld, model_tensors
 from fedbucket.table_models.regression.unscorable import find_unscorable, needs_site
+from fedbucket.table_models.sums.ranges import read_learned_ranges
 from fedbucket.tables.formats.made_up import has_marker
 from fedbucket.tables.formats.sources import read_names, with_reading
 from fedbucket.tables.rows.columns import Columns, Parsed, read_split
-from fedbucket.tables.rows.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats, range_ends
 from fedbucket.wording import make_id
 
 if TYPE_CHECKING:
@@ -101,6 +102,17 @@ class RegressionTableModel(TableModel):
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
         return self.predictor.ranges
+
+    @property
+    def known_ranges(self) -> dict[str, tuple[float, float]]:
+        ranges = read_learned_ranges(self.predictor.state, self.table.unscaled)
+        ranges.pop(self.table.exposure or "", None)  # any exposure is valid, such as 1 to predict a rate
+        for name, column in self.table.features.items():
+            if getattr(column, "range", None):
+                ranges[name] = range_ends(column)
+            elif getattr(column, "plausible", None):
+                ranges.setdefault(name, column.plausible)
+        return ranges
 
     @property
     def estimates(self) -> Estimates:

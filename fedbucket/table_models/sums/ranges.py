@@ -223,6 +223,18 @@ def list_hidden_columns(state: State, names: Sequence[str]) -> list[str]:
     return [name for name, edges, noise_sd in columns if noise_sd and is_hidden(edges[0], edges[-1])]
 
 
+def read_learned_ranges(state: State, names: Sequence[str]) -> dict[str, tuple[float, float]]:
+    """Return the ranges that the range rounds have found, if any ran. `names` are all columns of the `RangeFinder`."""
+    if "ranges.mass" not in state:
+        return {}
+    stored = _RangeState(state)
+    ranges = {}
+    for name, edges, mass in zip(names, stored.edges.tolist(), stored.mass, strict=True):
+        if mass.any() and not is_hidden(edges[0], edges[-1]):
+            ranges[name] = (edges[0], edges[-1])
+    return ranges
+
+
 @cache
 def _make_log_grid(digits: tuple[int, ...] = (1,)) -> Floats:
     """Return 0, and these multiples of each power of ten with both signs."""

@@ -19,12 +19,11 @@ from fedbucket.local.emulators.run_folder import EmulatedRun
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.model_file import NOT_COVERED
-from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.public import FINAL
 from fedbucket.protocol.readings import read_model_reading
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.ending import warn_of_unfinished_model
 from fedbucket.reports.runs.client_buckets import find_federation
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lookup import parent_bucket, read_recorded_run, run_path
@@ -84,8 +83,8 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
         folder = client.resolve().parent
         out = out or locate_model(folder, settings.name, client_settings.id)
         check_output_path(out, remedy="name another file with --out")  # an earlier personalised model may be replaced
-        if FINAL not in layout.layout_of(model).metadata:
-            echo_notice(Notice("unfinished", f"this is not the final model of {settings.name}"))
+        for notice in warn_of_unfinished_model(layout.layout_of(model).metadata, settings):
+            echo_notice(notice)
         personalized = personalize(client_settings, settings, model, folder, cache, holdout_key)
         personalized.save(out)
     if as_json:

@@ -3,6 +3,7 @@
 import shutil
 import sys
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from fedbucket.protocol.privacy.promise import omit_repeated_unit
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import read_client_for
+from fedbucket.reports.runs.own_ranges import measure_own_ranges
 from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.table_models.use.output_file import earlier_predictions, require_csv_name
 from fedbucket.table_models.use.scoring import write_predictions
@@ -164,9 +166,9 @@ def _suggest_remedy(model: TableModel) -> str:
 
 
 def _adapt_to_site(model: TableModel, client_file: Path) -> TableModel:
-    """Return the model with the site's effect, and with the site's copy of the encoder if it has one."""
+    """Return the model with the site's effect and ranges, and with the site's copy of the encoder if it has one."""
     client = read_client(client_file)
-    model = model.at_site(client.id)
+    model = replace(model.at_site(client.id), own_ranges=measure_own_ranges(model, client_file).ends)
     if model.table.encoder is not None and client.encoder:
         return model.with_encoder(client_file.resolve().parent / client.encoder)
     return model
