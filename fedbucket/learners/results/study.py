@@ -68,6 +68,7 @@ class StudyResult:
         last_stage: the label of the flow diagram's last box, which counts the rows that the study used.
         released_answer: the answer from the study's released sums. It is set only if `answer` instead uses exact
             numbers, which only a local run can compute.
+        subject: what a figure that stands alone must name, such as the model of a validation.
         is_made_up: whether the study was a rehearsal on made-up rows.
         comparison: set for a finished local run that scored its model. An output opens with it, in place of `answer`
             and `context`, which have the same sentences. Its table is also among the `exhibits`.
@@ -87,6 +88,7 @@ class StudyResult:
     privacy: Privacy | None = None
     released_answer: Answer | None = None
     main_figures: DataTable | None = None
+    subject: str = ""
     is_made_up: bool = False
     comparison: ModelComparison | None = None
 

@@ -82,7 +82,7 @@ def list_files(result: StudyResult, with_details: bool = True) -> Iterator[tuple
     Args:
         with_details: also yield the secondary figures in `result.details`.
     """
-    stamp = MARK if result.is_made_up else ""
+    stamp = ". ".join(filter(None, [MARK if result.is_made_up else "", result.subject]))
     exhibits = list(result.exhibits)
     if with_details:
         exhibits += result.details
@@ -109,7 +109,7 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int,
     """Return an SVG file with the (title, chart) pairs in up to two columns. A single chart is drawn without title.
 
     Args:
-        stamp: a line to draw above the charts; "" for none.
+        stamp: a text to draw above the charts; "" for none.
     """
     root = Element("svg", {"xmlns": "http://www.w3.org/2000/svg", "role": "img", "fill": _INK, "font-size": "12"})
     root.set("font-family", "Helvetica, Arial, sans-serif")
@@ -119,9 +119,9 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int,
     right = max(chart.right for _, chart in charts)
     column_width = left + plot_width + right + _MARGIN
     top = _MARGIN
-    if stamp:
-        _add_title(root, [stamp], _MARGIN, top)
-        top += _LINE_HEIGHT
+    stamp_lines = wrap(stamp, column_width // _TITLE_LETTER_WIDTH, break_on_hyphens=False)
+    _add_title(root, stamp_lines, _MARGIN, top)
+    top += _LINE_HEIGHT * len(stamp_lines)
     if len(charts) == 1:  # the caption serves as the chart's title
         charts = [("", chart) for _, chart in charts]
     for start in range(0, len(charts), _CHARTS_PER_ROW):

@@ -10,6 +10,7 @@ from fedbucket.learners.results.privacy import EXACT_SITE_DISCLOSURE, NOISED_SIT
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State
+from fedbucket.table_models.additive.class_levels import LAST_LEVEL
 from fedbucket.table_models.additive.defaults import check_feature_count
 from fedbucket.table_models.additive.learner import AdditiveLearner
 from fedbucket.table_models.additive.model import AdditiveModel
@@ -98,7 +99,10 @@ class AdditiveKind(SumKind):
     def forecast(self, event_rate: float | None = None) -> Forecast:
         return Forecast(notices=warn_of_no_score(self.settings, event_rate))
 
-    def describe_fit(self, names: Names) -> str:
+    def lacks_calibration(self, state: State) -> bool:
+        return any(name in state and not state[name].any() for name in (LAST_LEVEL, "level.completed"))
+
+    def describe_fit(self, names: Names, is_calibrated: bool) -> str:
         target = names.phrase(self.table.target)
         text = (
             f"We fitted an additive model of {target} on {names.list_inputs()}, with one smooth curve or one effect "
@@ -108,18 +112,19 @@ class AdditiveKind(SumKind):
         if self.settings.uses_dp:
             clipping = "" if self.table.classes else ", and large residuals were clipped"
             text += f" Each record's influence was bounded{clipping}."
-            if self.table.has_class_levels:
+            if self.table.has_class_levels and is_calibrated:
                 text += " The intercepts were then moved to match each class's observed total."
-        return text + self._describe_link(names)
+        return text + self._describe_link(names, is_calibrated)
 
-    def _describe_link(self, names: Names) -> str:
+    def _describe_link(self, names: Names, is_calibrated: bool) -> str:
         table = self.table
         if not table.has_log_link:
             if table.never_negative:
                 return " Negative predictions were raised to 0."
             return ""
         text = " The model had a log link and Tweedie's loss (power 1.5)."
-        text += " Predictions were scaled to match the observed total, with extreme values capped."
+        if is_calibrated:
+            text += " Predictions were scaled to match the observed total, with extreme values capped."
         if table.exposure_column is not None:
             text += f" The logarithm of {names.phrase(table.exposure_column)} was an offset, and had no curve."
         return text

@@ -14,6 +14,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.sums import State
+from fedbucket.table_models.encoder.calibration import initial_state
 from fedbucket.table_models.encoder.head import Head, embedded_rows, encoder_of
 from fedbucket.table_models.encoder.learner import HeadLearner
 from fedbucket.table_models.encoder.table_model import EncoderTableModel, load_head
@@ -73,7 +74,10 @@ class EncoderKind(SumKind):
         common = super().describe()
         return Description(model, (cache_disclosure, *common.disclosures), common.notices)
 
-    def describe_fit(self, names: Names) -> str:
+    def lacks_calibration(self, state: State) -> bool:
+        return bool(state["calibrate.variance"] == initial_state(classes=1)["calibrate.variance"])
+
+    def describe_fit(self, names: Names, is_calibrated: bool) -> str:
         """Describe the encoder and the classifier for the report's methods paragraph."""
         encoder = encoder_of(self.table)
         if encoder.is_on_hub:
@@ -84,9 +88,10 @@ class EncoderKind(SumKind):
             preparation = f"resized to {encoder.size} pixels"
         else:
             preparation = f"cut after {encoder.size} tokens"
+        steps = "fitted and calibrated" if is_calibrated else "fitted"
         return (
-            f"Each site embedded its {encoder.reads}s, {preparation}, with the frozen encoder {name}. We fitted and "
-            f"calibrated a linear classifier of {names.phrase(self.table.target)} on the whitened embeddings, scaled "
+            f"Each site embedded its {encoder.reads}s, {preparation}, with the frozen encoder {name}. We {steps} "
+            f"a linear classifier of {names.phrase(self.table.target)} on the whitened embeddings, scaled "
             "to unit length."
         )
 

@@ -200,13 +200,19 @@ class SumKind(ModelKind):
         flow = self.describe_rows(store, round_, file.state, known_counts)
         results = model.results
         tables = [*results.get("tables", ()), *flow["tables"]]
-        return {**results, **flow, "tables": tables}
+        uncalibrated = {"uncalibrated": True} if self.lacks_calibration(file.state) else {}
+        return {**results, **flow, **uncalibrated, "tables": tables}
+
+    def lacks_calibration(self, state: State) -> bool:
+        """Return whether the plan calibrates the predictions after the fit, and no such round was completed."""
+        return False
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         """Return the evaluation and the effects, with the tables that `read_results` has stored."""
-        return present_prediction(self.settings, fields, self.describe_fit(Names(self.settings)))
+        method = self.describe_fit(Names(self.settings), is_calibrated=not fields.get("uncalibrated"))
+        return present_prediction(self.settings, fields, method)
 
-    def describe_fit(self, names: Names) -> str:
+    def describe_fit(self, names: Names, is_calibrated: bool) -> str:
         """Return how the model was fitted, for the methods paragraph."""
         return f"We fitted the {self.table.model} model of {names.phrase(self.table.target)} on {names.list_inputs()}."
 

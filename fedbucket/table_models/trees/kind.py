@@ -60,7 +60,7 @@ class TreesKind(SumKind):
     def reconstruction_notices(self) -> tuple[Notice, ...]:
         return (RECONSTRUCTION,)
 
-    def describe_fit(self, names: Names) -> str:
+    def describe_fit(self, names: Names, is_calibrated: bool) -> str:
         return (
             f"We fitted gradient-boosted trees of {names.phrase(self.table.target)} on {names.list_inputs()}, from "
             "binned values. The held-out loss chose the number of trees, so the evaluation is slightly optimistic."

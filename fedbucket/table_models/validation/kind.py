@@ -106,7 +106,7 @@ class ValidationKind(ReportKind):
 
         details = []
         if section.model is not None:
-            source = f"a fitted {section.model.kind} model"
+            source = section.model.in_words
             details.append(
                 f"The model is data, not code. Every party gets its file, with SHA-256 {section.model.sha256}."
             )

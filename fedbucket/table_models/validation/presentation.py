@@ -105,10 +105,13 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
     clipping_warnings = [Notice("clipped-errors", note) for note in clipping]
     overall = view.findings.overall
     main_figures = overall.metrics | dict.fromkeys(overall.withheld)  # None marks a withheld figure
+    pinned = section_of(settings.table).model if settings.table else None
+    subject = f"Validation of {pinned.in_words}" if pinned else ""
     return StudyResult(
         title="Validation",
+        subject=subject,
         answer=view.answer(),
-        context=tuple(view.describe_sites()),
+        context=(*view.describe_sites(), *([f"{subject}."] if subject else [])),
         notices=(*view.list_reversed(), *view.list_miscalibrated(), *view.list_withheld(), *clipping_warnings),
         exhibits=tuple(view.list_exhibits()),
         details=tuple(view.list_details()),
@@ -391,7 +394,7 @@ def _describe_methods(names: Names) -> Iterator[str]:
     assert table is not None, "a validation has a schema"
     section = section_of(table)
     if section.model is not None:
-        source = f"a fitted {section.model.kind} model"
+        source = section.model.in_words
     elif section.column is None:
         source = "a published score"
     else:

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from fedbucket.protocol.documents import Document
-from fedbucket.protocol.settings.fields import Identifier, Sha256, Text, absent_unless_used
+from fedbucket.protocol.settings.fields import FederationName, Identifier, Sha256, Text, absent_unless_used
 from fedbucket.protocol.settings.tables.cohort import MAX_GROUPS
 
 UNCLIPPED_VERSION = 2
@@ -29,10 +29,18 @@ class PinnedModel(Document):
     kind: Text
     sha256: Sha256
     size: Annotated[int, Field(ge=1, le=LARGEST_MODEL)]
+    study: FederationName | None = Field(None, exclude_if=absent_unless_used)
+    """The study that the file names as its origin."""
     trained_at: tuple[Identifier, ...] | None = Field(None, exclude_if=absent_unless_used)
     """The clients of the study that fitted the model; None if they are not known."""
     required: tuple[Text, ...] = Field((), exclude_if=lambda names: not names)
     """The inputs that a row must have. A row that lacks one is left out, as such rows were left out of the fit."""
+
+    @property
+    def in_words(self) -> str:
+        """A phrase with the model's kind, its study and the start of its digest."""
+        origin = f" of {self.study}" if self.study else ""
+        return f"the {self.kind} model{origin} (SHA-256 {self.sha256[:12]})"
 
 
 class Score(Document):

@@ -33,7 +33,7 @@ _ZOOM_THRESHOLD = 0.8  # if no band falls below this survival, the vertical axis
 _ZOOMED_BOTTOM = 0.75
 _MEDIAN_NOTE = (
     "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
-    "crosses one half. NR, not reached."
+    "crosses one half. A curve that ends above one half gives no median, which may then be any later time."
 )
 
 
@@ -151,11 +151,11 @@ class Curves:
                     cells += [format_share(_survival_estimate(point), sign=False), self._format_count(point.at_risk)]
             rows.append(Row(format_compact(time), tuple(cells)))
         if any(NOT_GIVEN in row.cells for row in rows):
-            notes = (f"{NOT_GIVEN}: too few {self.names.nouns} remain at risk.", *notes)
+            notes = (f"{NOT_GIVEN}: the curve has ended.", *notes)
 
         medians = []
         for curve in self.groups.values():
-            medians += [_format_median(find_median(curve)), ""]  # the column "At risk" stays empty
+            medians += [_format_median(find_median(curve), end=curve[-1].time), ""]  # the column "At risk" stays empty
         rows.append(Row("Median time", tuple(medians), is_strong=True))
         notes = (_MEDIAN_NOTE, *notes)
         return Table("survival", "Unadjusted event-free survival over time", tuple(head), tuple(rows), notes)
@@ -163,15 +163,22 @@ class Curves:
     @property
     def median_data(self) -> DataTable:
         """Each group's median survival time, unrounded."""
-        columns = ["group", "median", "low", "high"]
-        rows = [[group, *find_median(curve)] for group, curve in self.groups.items()]
+        columns = ["group", "median", "low", "high", "curve_end"]
+        rows = [[group, *find_median(curve), curve[-1].time] for group, curve in self.groups.items()]
         return DataTable("median-survival", columns, rows)
 
     def list_notices(self) -> Iterator[Notice]:
-        """Warn if the answer is for an earlier time than the requested horizon."""
+        """Warn if a curve's early end hides its median, or puts the answer before the requested horizon."""
+        cause = f"Too few {self.names.nouns} remain at risk, or follow-up ends within the grid's next step."
+        for group, curve in self.groups.items():
+            if curve[-1].time < self.survival.grid[-1] and find_median(curve).time is None:
+                subject = f" with {self.names.condition(self.survival.group, group)}" if self.survival.group else ""
+                end = f"{format_compact(curve[-1].time)} {self.unit or ''}".rstrip()
+                sentence = f"The median{subject} is not known, because the curve ends at {end}."
+                yield Notice("withheld", sentence, cause, "A grid with shorter steps may reach further.")
         horizon = self.survival.horizon
         if horizon is not None and horizon != self._choose_answer_time():
-            reason = f"Too few {self.names.nouns} remain at risk, so survival is stated for an earlier time."
+            reason = f"{cause} Survival is stated for an earlier time."
             yield Notice("withheld", f"Not every curve reaches the horizon of {format_compact(horizon)}.", reason)
 
     def _find_points(self, time: float) -> dict[str, CurvePoint]:
@@ -240,7 +247,8 @@ class Curves:
         noise_note = " The numbers contain noise." if is_private else ""
         return (
             f"Unadjusted life-table estimates. Bands are pointwise 95{SPACE}% confidence intervals, which include "
-            f"{covered}. A curve ends where too few {self.names.nouns} are at risk.",
+            f"{covered}. A curve ends where too few {self.names.nouns} are at risk, or before a step of the grid in "
+            "which follow-up ends.",
             "Each number at risk stands below the middle of its interval. A censored row counts by the part of the "
             f"interval in which it was observed.{noise_note}",
         )
@@ -281,10 +289,10 @@ def find_median(points: Sequence[CurvePoint]) -> MedianSurvival:
     return MedianSurvival(None, low, high)  # the curve ends before it reaches the median
 
 
-def _format_median(median: MedianSurvival) -> str:
+def _format_median(median: MedianSurvival, end: float) -> str:
     if median.time is None:
-        return "NR"
+        return f"curve ends at {format_compact(end)}"
     decimals = max(decimals_for(median.time, 3), 0)  # three significant digits, but never coarser than whole numbers
     time = format_compact(round(median.time, decimals))
-    high = "NR" if median.high is None else format_compact(median.high)
+    high = f"over {format_compact(end)}" if median.high is None else format_compact(median.high)
     return f"{time} ({format_compact(median.low)} to {high})"

@@ -1,9 +1,10 @@
-"""Write the sentences about a regression for a report's methods paragraph, from the study's settings."""
+"""Write the sentences about a regression for a report's methods paragraph, from its settings and estimates."""
 
 from collections.abc import Iterator
 
 from fedbucket.learners.results.names import Names
 from fedbucket.protocol.settings import Category, FederationSettings, Table
+from fedbucket.table_models.regression.coefficients import Estimates
 from fedbucket.table_models.regression.design import Design
 from fedbucket.wording import format_compact, series
 
@@ -17,13 +18,13 @@ def describe_outcome(table: Table, names: Names) -> str:
     return names.phrase(table.target)
 
 
-def describe_methods(settings: FederationSettings) -> Iterator[str]:
-    """Yield the sentences on the curves, the model, missing values and the intervals."""
+def describe_methods(settings: FederationSettings, estimates: Estimates) -> Iterator[str]:
+    """Yield the sentences on the curves, the model, missing values and the intervals, as far as the study has them."""
     table = settings.table
     names = Names(settings)
     is_private = settings.uses_dp
     assert table is not None, "a regression has a schema"
-    if table.survival is not None:
+    if estimates.curves:
         yield _describe_curves(table, names, is_private)
     if table.has_only_curves:
         return
@@ -32,18 +33,21 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
     yield from _describe_missing(design, names)
     if table.regression.ridge:
         yield f"A ridge penalty of {table.regression.ridge:g} shrank the estimates, and the intervals ignore that bias."
+    has_intervals = any(coefficient.low is not None for coefficient in estimates.coefficients)
     if is_private:
         if table.regression.version == 1:  # the older method of a private fit
             yield "Records were weighted by their inputs, to bound their influence."
         else:
             yield "The scores of extreme records were clipped, to bound their influence."
         if table.regression.site_penalty and design.sites:
-            yield "A penalty drew the intercepts of small sites towards the mean, and we corrected for its bias."
-    yield _describe_intervals(table, is_private)
+            correction = ", and we corrected for its bias" if has_intervals else ""
+            yield f"A penalty drew the intercepts of small sites towards the mean{correction}."
+    if has_intervals:
+        yield _describe_intervals(table, is_private)
     site_level = [names.phrase(name) for name in design.list_site_level(is_private) if name in table.features]
     if site_level:
         yield f"We give no interval or p value for {series(site_level)}, which could not be separated from site."
-    if table.per_site:
+    if any(site.estimate is not None for site in estimates.by_site):
         yield (
             "We also fitted the model at each site alone, and pooled the estimates of the main input by the "
             "random-effects method of DerSimonian and Laird, with a modified Hartung-Knapp interval."
@@ -94,10 +98,9 @@ def _describe_model(design: Design, names: Names, is_private: bool) -> str:
         model = f"a {_FAMILIES[str(table.family)]} regression of {describe_outcome(table, names)}{offset}"
         return f"We fitted {model} on {series(terms)}, with {sites}."
     if is_private:
-        # In the report, "those intervals" refers to the preceding sentence, from `_describe_curves`.
         return (
-            "We fitted a proportional hazards model with a baseline hazard that is constant within those intervals, "
-            f"censored at their end, on {series(terms)}, with {sites}."
+            "We fitted a proportional hazards model with a baseline hazard that is constant in each grid interval, "
+            f"censored at the grid's end, on {series(terms)}, with {sites}."
         )
     return (
         f"We fitted a Cox model, with {table.survival.ties.title()}'s method for ties and all follow-up, "

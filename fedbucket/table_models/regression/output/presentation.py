@@ -46,9 +46,8 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
     names = Names(settings, outsiders_in(summary))
     assert table is not None, "a regression has a schema"
     title = _TITLES[table.family]
-    methods = tuple(describe_methods(settings))
     if not summary.get("regression"):
-        return StudyResult(title, methods=methods)
+        return StudyResult(title)
 
     estimates = parse_field(Estimates, summary["regression"], "regression")
     outsiders = Outsiders(names.outsiders, find_largest_site(settings, names.outsiders))
@@ -59,6 +58,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
     remarks, stored_notices = estimates.split_notes()
     answer, other_findings = find_answers(terms, curves)
     forest = SiteForest(terms)
+    methods = describe_methods(settings, estimates)
 
     context = []
     if answer:
