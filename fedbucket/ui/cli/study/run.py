@@ -75,7 +75,7 @@ def command(
 
     FEDERATION is a federation.toml, with the sites' settings in clients/ beside it. Rerun the command to resume an
     interrupted run. A run with --simulate keeps only its results and cannot resume. A run with --set gets its own
-    folder.
+    folder. To follow the run in a browser, use `fedbucket watch NAME --web` in another terminal.
 
     Exits with 0 if the run finished and every site contributed to some round, with 4 if some site never did, and with 1
     after an error or three void rounds in a row.

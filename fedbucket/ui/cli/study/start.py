@@ -51,7 +51,8 @@ _NO_INITIAL_WEIGHTS = (
 )
 _SHOWN_BEFORE_PUBLISHING = ("unlike-dictionary", "made-up-rows", "full-quorum", "unscaled-inputs")
 
-_MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.study_options, flags={})
+_FLAGS = {"model": "--validate", "is_private": "--set privacy.mechanism=none"}
+_MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.study_options, flags=_FLAGS)
 _PUBLISHING = [
     click.Option(
         ["--parent"],
