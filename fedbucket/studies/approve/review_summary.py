@@ -29,8 +29,8 @@ from fedbucket.studies.approve.review_notices import list_review_notices, warn_o
 from fedbucket.studies.approve.study_text import (
     BRIEF_CODES,
     describe_agreed_names,
+    describe_analysis,
     describe_level_labels,
-    describe_outcome,
 )
 from fedbucket.studies.budget.balances import Balance
 from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
@@ -155,24 +155,12 @@ def _describe_question(settings: FederationSettings) -> SummaryLine:
     if table is None:
         names = describe_agreed_names(settings, _MAX_NAMED_COLUMNS)
         return SummaryLine("", question, ("The code decides what is read.", *names))  # "": no emphasised start
-    notes = [*describe_outcome(table), *_name_columns(table), *describe_level_labels(table, BRIEF_CODES)]
+    notes = [*describe_analysis(settings, _MAX_NAMED_COLUMNS), *describe_level_labels(table, BRIEF_CODES)]
+    if table.person is not None:
+        notes.append(f"Person column: {table.person!r}.")
     if table.include:
         notes.append(f"Only rows where {describe_criteria(table.include, table.columns)}.")
     return SummaryLine("", question, tuple(notes))
-
-
-def _name_columns(table: Table) -> Iterator[str]:
-    if table.entry.is_descriptive:
-        roles = {"Columns": sorted(table.columns)}
-    else:
-        # The caller names the columns of the inclusion criteria, `table.include`, in a separate note.
-        others = table.columns.keys() - {table.target, *table.inputs, *table.include}
-        roles = {"Inputs": table.inputs, "Also read": sorted(others)}
-    for role, names in roles.items():
-        if names:
-            yield f"{role}: {join_first_few([repr(name) for name in names], _MAX_NAMED_COLUMNS)}."
-    if table.person is not None:
-        yield f"Person column: {table.person!r}."
 
 
 def _format_column_count(settings: FederationSettings) -> str:

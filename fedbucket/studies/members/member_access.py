@@ -132,6 +132,11 @@ def read_own_decision(member: Member, study: str) -> str:
     return reason or "approved"
 
 
+def can_withdraw(member: Member, study: str) -> bool:
+    """Return whether the member has approved a study and not left it, as also holds until an expiry is confirmed."""
+    return find_approval(member, study) is not None and not has_ended(member, study)
+
+
 def is_deployed(member: Member, study: str) -> bool:
     """Return whether cloud functions or a job act for the member in a study, and not `fedbucket client run`."""
     membership = member.membership(study)

@@ -1,6 +1,6 @@
 """Estimate the privacy budget that a consortium's studies have spent, for the coordinator's console.
 
-Members' ledgers are private, so the estimate uses only each study's settings and its number of closed rounds.
+Members' ledgers are private, so the estimate uses only each study's settings, decisions and closed rounds.
 """
 
 import math
@@ -22,11 +22,11 @@ _Cost = tuple[Guarantee, float]  # a study's guarantee, and the share of it that
 
 @dataclass(frozen=True)
 class SpendingBound:
-    """A lower bound on the total ε of the studies that protect the same unit, for a member that answered every round.
+    """A lower bound on the total ε of the studies that protect the same unit, at the member that has spent the most.
 
     Attributes:
         terms: the guarantee that gives the bound its unit and δ.
-        studies: the number of studies that were counted.
+        studies: the number of that member's studies.
         caveat: for a total per person, the studies on the same table that it leaves out.
     """
 
@@ -59,28 +59,31 @@ def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings |
     """Return the spending on each table of one consortium.
 
     Args:
-        proposed: a study to count as if it had run.
+        proposed: a study to count as if it had run. Only its members are then considered.
     """
-    costs: defaultdict[str | None, list[_Cost]] = defaultdict(list)
+    costs: defaultdict[str | None, defaultdict[str, list[_Cost]]] = defaultdict(lambda: defaultdict(list))
     without_dp: defaultdict[str | None, list[str]] = defaultdict(list)
     units: defaultdict[str | None, dict[str, str]] = defaultdict(dict)  # of the studies that are not per person
     started = [(details.settings, _count_spent_rounds(details)) for details in studies if _has_started(details)]
     if proposed:
-        started.append((proposed, proposed.total_rounds))
-    for settings, rounds in started:
+        started.append((proposed, dict.fromkeys(proposed.roster, proposed.total_rounds)))
+    for settings, rounds_by_member in started:
         if settings is None or settings.study is None:  # unreadable, or not a consortium's study
             continue
         if settings.guarantee is None:
             without_dp[settings.study.table].append(settings.name)
-        elif rounds:
-            costs[settings.study.table].append((settings.guarantee, spent_share(settings, range(rounds))))
+            continue
+        for member, rounds in rounds_by_member.items():
+            if not rounds or (proposed and member not in proposed.roster):
+                continue
+            costs[settings.study.table][member].append((settings.guarantee, spent_share(settings, range(rounds))))
             if not settings.protects_persons:
                 units[settings.study.table][settings.name] = settings.guarantee.unit
     tables = costs.keys() | without_dp.keys()
     spendings = []
     for table in sorted(tables, key=lambda label: label or ""):  # None, the default table, comes first
         caveat = describe_other_units(units[table])
-        totals = _compose_by_unit(costs[table])
+        totals = _find_largest_by_unit(costs[table].values())
         total_costs = tuple(
             replace(total, caveat=caveat) if total.terms.unit == "person" else total for total in totals
         )
@@ -99,18 +102,29 @@ def _has_started(details: StudyDetails) -> bool:
     return status.round > 0
 
 
-def _count_spent_rounds(details: StudyDetails) -> int:
-    assert details.status is not None, "only a readable study is counted"
-    if details.status.finished in DISCARDING:  # a member need not have answered the discarded last round
-        return max(0, details.status.round - 1)
-    return details.status.round
+def _count_spent_rounds(details: StudyDetails) -> dict[str, int]:
+    """Return for each member the first rounds that it has paid for, if it answered whenever it took part."""
+    status = details.status
+    if status is None or details.settings is None:
+        return {}
+    # A member need not have answered a discarded last round.
+    closed = max(0, status.round - 1) if status.finished in DISCARDING else status.round
+    rounds = {client: closed for client in details.settings.roster if client not in status.started_without}
+    may_go_on_without = status.quorum < len(rounds)
+    for standing in status.decisions:
+        if standing.client in rounds and standing.state != "approved" and may_go_on_without:
+            rounds[standing.client] = 0  # it has left, and the status does not show when
+        elif standing.rounds is not None:
+            rounds[standing.client] = min(closed, standing.rounds)
+    return rounds
 
 
-def _compose_by_unit(costs: Sequence[_Cost]) -> tuple[SpendingBound, ...]:
-    by_unit: defaultdict[tuple[str, str], list[_Cost]] = defaultdict(list)
-    for guarantee, share in costs:
-        by_unit[guarantee.unit, guarantee.adjacency].append((guarantee, share))
-    return tuple(map(_compose, by_unit.values()))
+def _find_largest_by_unit(costs_by_member: Iterable[Sequence[_Cost]]) -> list[SpendingBound]:
+    by_unit: defaultdict[tuple[str, str], list[SpendingBound]] = defaultdict(list)
+    for costs in costs_by_member:
+        for unit in dict.fromkeys((terms.unit, terms.adjacency) for terms, _ in costs):
+            by_unit[unit].append(_compose([cost for cost in costs if (cost[0].unit, cost[0].adjacency) == unit]))
+    return [max(bounds, key=lambda bound: bound.epsilon) for bounds in by_unit.values()]
 
 
 def _compose(costs: Sequence[_Cost]) -> SpendingBound:

@@ -21,10 +21,12 @@ def show() -> str | tuple[str, int]:
     if not 2 <= len(names) <= _MAX_STUDIES:
         return _render_choice(names)
     studies = {name: read_recorded(require_study_name(name)) for name in names}
+    comparison = compared.compare(studies)
     return render(
         "comparison.html",
         studies=studies,
-        settings=compared.settings_table(compared.compare(studies)),
+        runs=comparison.runs,
+        settings=compared.settings_table(comparison),
         Forest=ForestPlot,  # the report's template exhibits.html calls this to draw a forest plot
     )
 
@@ -37,4 +39,8 @@ def _render_choice(ticked_names: list[str]) -> tuple[str, int]:
     if "chosen" in request.args:  # the form was submitted
         error = f"Tick from two to {_MAX_STUDIES} studies."
         status = 422
+    unreadable = [details.study for details in studies if details.study.state == "unreadable"]
+    if unreadable and len(rows) < 2:
+        error = f"{unreadable[0].federation} cannot be read, and may have results: {unreadable[0].result}"
+        status = 503
     return render("choose_studies.html", rows=rows, ticked=ticked_names, error=error), status

@@ -132,7 +132,9 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
 
     if statuses:
         return NextStep("wait for the result", "A study is running.", study=statuses[0].federation)
-    if not studies:
-        return NextStep("propose a first study", "A count of the eligible rows costs least.")
-    newest = max(studies, key=lambda details: details.proposed_at or 0.0).study.federation
+    answered = [details for details in studies if details.study.state == "finished"]
+    if not answered:
+        title = "propose a study" if studies else "propose a first study"
+        return NextStep(title, "A count of the eligible rows costs least.")
+    newest = max(answered, key=lambda details: details.proposed_at or 0.0).study.federation
     return NextStep("read the newest result, or propose a study", "No study is open.", study=newest)

@@ -37,7 +37,7 @@ from fedbucket.ui.console.pages import (
     require_shown,
     see_page,
 )
-from fedbucket.ui.console.review import check_study, open_study, read_other_epsilon, render_review
+from fedbucket.ui.console.review import CheckedReview, check_study, open_study, read_other_epsilon, render_review
 from fedbucket.ui.console.typed_numbers import parse_count
 
 pages = Blueprint("deciding", __name__)
@@ -107,7 +107,7 @@ def confirm_table(name: str) -> Response | tuple[str, int]:
 
 
 @pages.post("/studies/<name>/decline")
-def decline(name: str) -> Response:
+def decline(name: str) -> Response | tuple[str, int]:
     """Record a refusal."""
     if read_field("code") not in get_args(DeclineCode):
         abort(400, "Choose one of the reasons.")
@@ -119,8 +119,11 @@ def decline(name: str) -> Response:
             return _decline_unreadable_study(name, error.settings_sha256, code)
         require_shown(settings.name, settings.sha256)
         review = review_study(member, settings, checks=None)
-        if not _repeats_decision(member, settings.name, code, _REFUSAL_LIFETIME):
-            review = decisions.decline(member, review, code, _read_decider(), _REFUSAL_LIFETIME)
+        try:
+            if not _repeats_decision(member, settings.name, code, _REFUSAL_LIFETIME):
+                review = decisions.decline(member, review, code, _read_decider(), _REFUSAL_LIFETIME)
+        except ConsentRefused as error:
+            return render_review(member, CheckedReview(review, None, member.clock()), str(error)), 409
         return _relay(member, settings.name, f"{name} is declined", describe_decision(review))
 
 

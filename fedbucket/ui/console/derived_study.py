@@ -9,7 +9,7 @@ from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response
 
 from fedbucket.protocol.consortium.records import Members
-from fedbucket.protocol.errors import FedbucketError, RequestError, StoreError
+from fedbucket.protocol.errors import FedbucketError, RequestError, SettingsError, StoreError
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings, flatten_settings
@@ -63,11 +63,14 @@ def check(name: str) -> str | tuple[str, int]:
 
 
 @pages.post("/studies/<name>/propose")
-def propose(name: str) -> Response:
+def propose(name: str) -> Response | tuple[str, int]:
     """Publish the derived study that was shown."""
     store, members = _open_consortium(name)
     with current_party().changing:
-        return proposals.publish_previewed(store, _prepare(store, members, name))
+        try:
+            return proposals.publish_previewed(store, _prepare(store, members, name))
+        except SettingsError as error:
+            return _render_form(name, proposals.read_form_id(), request.form, describe_mistake(error)), 409
 
 
 def _render_form(name: str, form_id: str, form: MultiDict[str, str], error: str | None = None) -> str:

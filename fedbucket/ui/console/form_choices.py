@@ -20,6 +20,7 @@ from fedbucket.protocol.settings.tables.cohort import Criterion
 from fedbucket.protocol.settings.tables.regression import AUTO, source_column
 from fedbucket.table_models.proposals.defaults import ADDITIONS, choose_epsilon
 from fedbucket.table_models.proposals.prediction import DEFAULT_MODEL
+from fedbucket.tables.schema.levels import find_event
 from fedbucket.ui.console.study_source import DraftSource
 from fedbucket.ui.console.typed_numbers import format_number
 
@@ -98,8 +99,10 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
     form = MultiDict({"kind": "count", "privacy": "suggested", "table": source.table_label, "site_effects": AUTO})
     form["target"] = positions[schema.target]
     if len(schema.classes) == 2:
-        level_index = schema.classes.index(schema.positive_class)
-        form["event"] = f"{positions[schema.target]}:{level_index}"
+        is_chosen = schema.is_regression or source.is_whole_study
+        event = schema.positive_class if is_chosen else find_event(schema.classes)
+        if event is not None:  # levels such as 1 and 2 do not tell, so the user must choose
+            form["event"] = f"{positions[schema.target]}:{schema.classes.index(event)}"
     if schema.survival is not None:
         form["time"] = positions[schema.survival.time]
         form["grid"] = ", ".join(_format_exactly(time) for time in schema.survival.grid)

@@ -41,6 +41,8 @@ pages = Blueprint("new_study", __name__)
 
 # The form's own fields determine these settings, so "other settings" may not name them.
 _SET_BY_FIELDS = ("name", "privacy.epsilon", "privacy.mechanism", "privacy", "study.purpose", "table.model", "table")
+_INDEPENDENT_OF_COLUMNS = ("kind", "purpose", "included", "privacy", "epsilon", "new_name", "settings", "score")
+_INDEPENDENT_OF_COLUMNS += ("method", "event_rate", "per_site", "site_effects", "no_pairs", "no_site_effects")
 
 
 @dataclass(frozen=True)
@@ -119,13 +121,16 @@ def check() -> str | tuple[str, int]:
 
 
 @pages.post("/new/propose")
-def propose() -> Response:
+def propose() -> Response | tuple[str, int]:
     """Publish the study that was shown."""
     consortium = _open_consortium()
     source = _require_source(consortium)
     with current_party().changing:  # a lock, so that the two requests of a double click run in turn
-        prepared = _prepare(consortium, source, read_field("chosen_name"))
-        return proposals.publish_previewed(consortium.store, prepared)
+        try:
+            prepared = _prepare(consortium, source, read_field("chosen_name"))
+            return proposals.publish_previewed(consortium.store, prepared)
+        except SettingsError as error:
+            return _render_form(consortium, source, request.form, describe_mistake(error)), 409
 
 
 def _open_consortium() -> _Consortium:
@@ -312,8 +317,9 @@ def _render_other_table(consortium: _Consortium) -> str | None:
     source = study_source.from_study(study_source.choose_widest(studies))
     form = form_choices.fill_defaults(source)
     # Keep the user's entries that do not depend on the columns.
-    for key in ("kind", "purpose", "included", "privacy", "epsilon", "new_name"):
-        form.setlist(key, request.form.getlist(key) or [""])
+    for key in _INDEPENDENT_OF_COLUMNS:
+        form.poplist(key)
+        form.update((key, value) for value in request.form.getlist(key))
     message = f"The form now has the columns of {_name_table(label)}. Choose the rows and the analysis again."
     return _render_form(consortium, source, form, message)
 

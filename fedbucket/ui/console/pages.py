@@ -34,6 +34,7 @@ TOO_LARGE = (
 _CONSOLE_WORDING = {
     r"use --decline (\w+)": r"decline with the reason “\1”",
     r"run `fedbucket withdraw`": "choose Withdraw on its page",
+    r"with `fedbucket withdraw`": "with Withdraw on the study's page",
     r"\. Pass theirs with --fingerprint": "",
     r"`fedbucket approve --show` prints for them": "their own console or `fedbucket approve --show` shows them",
     r"\[file\] of (.*) is not applied: pass it as --client": r"The format in \1 is not applied: tick its box",

@@ -3,7 +3,6 @@
 The personalised model stays on the member's machine.
 """
 
-from dataclasses import dataclass
 from pathlib import Path
 
 from flask import Blueprint
@@ -11,10 +10,15 @@ from werkzeug.wrappers import Response
 
 from fedbucket.files import private_scratch
 from fedbucket.learners.results.personalization import judge_personalization, tabulate_personalization
-from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.public import FINAL, read_settings
-from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import StoreError, TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import FederationSettings, read_client
 from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.ending import warn_of_unfinished_model
+from fedbucket.reports.runs.client_buckets import fall_back_on_saved
+from fedbucket.reports.runs.lookup import model_file
 from fedbucket.studies.evaluate import personalization
 from fedbucket.studies.evaluate.own_study import open_agreed_study
 from fedbucket.ui.console.pages import current_party, render, see_page
@@ -22,30 +26,28 @@ from fedbucket.ui.console.study import explain_no_scoring
 
 pages = Blueprint("personalization", __name__)
 
-
-@dataclass(frozen=True)
-class _Fitted:
-    """A personalised model with its figures. `is_final` says whether it is based on the study's final model."""
-
-    result: personalization.Personalization
-    is_final: bool
+_OUTDATED = Notice(
+    "unfinished", "This model is not based on the study's final model.", remedy="Personalise the final model."
+)
 
 
 @pages.get("/studies/<name>/personalize")
 def offer(name: str) -> str:
     """Show the figures of the saved model if this console has fitted it, and otherwise what personalising does."""
-    _require_table_model(name)
+    settings = _require_table_model(name)
     file = locate_own_model(name)
-    fitted = current_party().kept.find(_Fitted, name)
-    if fitted is None or not file.is_file() or file.read_bytes() != fitted.result.file:  # a command may replace it
-        return render("personalize.html", name=name, file=file, result=None)
-    scores = fitted.result.scores
+    fitted = current_party().kept.find(personalization.Personalization, name)
+    is_saved = fitted is not None and file.is_file() and file.read_bytes() == fitted.file  # a command may replace it
+    warnings = warn_of_own_model(settings, fitted.file if fitted and is_saved else None)
+    if fitted is None or not is_saved:
+        return render("personalize.html", name=name, file=file, result=None, warnings=warnings)
+    scores = fitted.scores
     return render(
         "personalize.html",
         name=name,
         file=file,
-        result=fitted.result,
-        is_final=fitted.is_final,
+        result=fitted,
+        warnings=warnings,
         verdicts=list(judge_personalization(scores)),
         table=tabulate_personalization(scores) if scores else None,
     )
@@ -64,7 +66,7 @@ def fit(name: str) -> Response:
         personalized = personalization.personalize(client, settings, model, party.client_file.resolve().parent, cache)
     with party.changing:  # a lock, so that two requests do not write the file at once
         personalized.save(file)
-        party.kept.put(name, _Fitted(personalized, is_final=FINAL in layout.layout_of(model).metadata))
+        party.kept.put(name, personalized)
     return see_page("personalization.offer", name=name)
 
 
@@ -74,10 +76,23 @@ def locate_own_model(name: str) -> Path:
     return personalization.locate_model(client_file.resolve().parent, name, read_client(client_file).id)
 
 
-def _require_table_model(name: str) -> None:
-    """Raise an error unless the study's model can be personalised, and the console can score rows with it."""
+def warn_of_own_model(settings: FederationSettings, personalized: bytes | None) -> list[Notice]:
+    """Return warnings if the study's newest model is unfinished, or is not the basis of a `personalized` file."""
+    party = current_party()
+    try:
+        newest = model_file(party.source, settings.name)
+    except (StoreError, OSError) as error:
+        newest = fall_back_on_saved(party.client_file, settings.name, error).read_bytes()
+    if personalized and layout.layout_of(personalized).metadata.get("global_sha256") != sha256(newest):
+        return [_OUTDATED]
+    return warn_of_unfinished_model(layout.layout_of(newest).metadata, settings)
+
+
+def _require_table_model(name: str) -> FederationSettings:
+    """Return a study's settings if its model can be personalised, and the console can score rows with it."""
     settings = read_settings(current_party().open_study(name), name)
     personalization.require_personalizable(settings)
     reason = explain_no_scoring(settings)
     if reason:
         raise TaskError(reason)
+    return settings

@@ -8,7 +8,7 @@ from flask import request
 from werkzeug.wrappers import Response
 
 from fedbucket.protocol.consortium.records import list_studies
-from fedbucket.protocol.errors import RequestError, SettingsError
+from fedbucket.protocol.errors import DifferentContent, RequestError, SettingsError
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.privacy.earlier_training import trace_origins
 from fedbucket.protocol.settings import FederationSettings
@@ -121,7 +121,11 @@ def publish_previewed(store: Store, prepared: PreparedStudy) -> Response:
     settings = prepared.settings
     require_shown(settings.name, settings.sha256)
     prepared.check_protection(allow_weaker=bool(read_field("allow_weaker")))
-    proposing.publish(store, settings, prepared.model, find_origin(store, prepared))
+    try:
+        proposing.publish(store, settings, prepared.model, find_origin(store, prepared))
+    except DifferentContent as error:
+        problem = f"another study has taken the name {settings.name}, so nothing was proposed. Check this one again"
+        raise RequestError("name", f"{problem}, under another name") from error
     return see_page("coordinator.show_proposed", name=settings.name)
 
 

@@ -5,7 +5,6 @@ The rows exist only while their request is answered.
 
 import csv
 import io
-import math
 import re
 from base64 import b64encode
 from dataclasses import replace
@@ -15,28 +14,20 @@ from typing import Any
 
 from flask import Blueprint, abort, request, url_for
 
-from fedbucket.aggregator.summary import VOID_ROUNDS
 from fedbucket.client.data import client_source
 from fedbucket.files import private_scratch
-from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.prediction.hidden_ranges import is_hidden
 from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import decimals_for
-from fedbucket.protocol import keys
-from fedbucket.protocol.documents import sha256
-from fedbucket.protocol.endings import DISCARDING, REASONS
-from fedbucket.protocol.errors import FedbucketError, NotFound, RequestError, TaskError
-from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.public import FINAL, final_reason, open_model, read_settings
+from fedbucket.protocol.errors import FedbucketError, NotFound, RequestError, StoreError, TaskError
+from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import Category, FederationSettings, Numeric, read_client
 from fedbucket.protocol.settings.file_format import FileFormat
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
-from fedbucket.protocol.stores import ANY_SIZE, Store
-from fedbucket.protocol.weights import layout
-from fedbucket.reports.runs.client_buckets import read_client_for
-from fedbucket.reports.runs.lookup import require_newest_model
+from fedbucket.reports.runs.client_buckets import fall_back_on_saved, read_client_for
+from fedbucket.reports.runs.own_ranges import OwnRanges, measure_own_ranges
 from fedbucket.reports.runs.table_models import find_table_model, read_file_model
 from fedbucket.table_models.use.scoring import write_predictions
 from fedbucket.tables.formats.sources import Source, with_reading
@@ -53,7 +44,7 @@ from fedbucket.ui.console.pages import (
     read_field,
     render,
 )
-from fedbucket.ui.console.personalization import locate_own_model
+from fedbucket.ui.console.personalization import locate_own_model, warn_of_own_model
 from fedbucket.ui.console.study import explain_no_scoring
 from fedbucket.ui.console.typed_numbers import format_number, parse_number, parse_positive
 from fedbucket.ui.console.upload_format import list_format_fields, open_upload
@@ -64,9 +55,6 @@ pages = Blueprint("scoring", __name__)
 
 _PREVIEW_ROWS = 10
 _OUT_OF_RANGE_CHECKBOX = "the box “Score it even if most of a column is out of range”"
-_OUTDATED = Notice(
-    "unfinished", "This model is not based on the study's final model.", remedy="Personalise the final model."
-)
 _CASE_FORMAT = FileFormat(encoding="utf-8", separator=",", decimal=".")
 
 
@@ -127,23 +115,28 @@ def _read_suffixes(file_name: str) -> str:
 
 
 def _open_model(name: str) -> TableModel:
-    """Return a study's global or personalised model at this site, with a warning if the study ended early."""
+    """Return a study's global or personalised model at this site."""
     party = current_party()
-    store = party.open_study(name)
-    settings = read_settings(store, name)
+    settings = _read_settings(name)
     reason = explain_no_scoring(settings)
     if reason:
         raise TaskError(reason)
-    if _wants_own_model():
-        model = _open_own_model(name, store)
-    else:
-        model = find_table_model(party.source, name)
+    model = _open_own_model(settings) if _wants_own_model() else find_table_model(party.source, name)
     model.require_fitted(name)
     model = model.at_site(read_client(party.client_file).id)  # applies this site's effect, if the model has one
-    warning = _describe_early_end(store, settings)
-    if warning:
-        return replace(model, notices=(Notice("unfinished", warning), *model.notices))
-    return model
+    own_ranges = party.kept.find(OwnRanges, settings.sha256) or measure_own_ranges(model, party.client_file)
+    if own_ranges.ends:
+        party.kept.put(settings.sha256, own_ranges)
+    return replace(model, own_ranges=own_ranges.ends)
+
+
+def _read_settings(name: str) -> FederationSettings:
+    party = current_party()
+    try:
+        return read_settings(party.open_study(name), name)
+    except (StoreError, OSError) as error:
+        file = fall_back_on_saved(party.client_file, name, error).with_name("federation.json")
+        return FederationSettings.from_bytes(file.read_bytes(), str(file))
 
 
 def _wants_own_model() -> bool:
@@ -151,50 +144,12 @@ def _wants_own_model() -> bool:
     return request.values.get("model") == "own"
 
 
-def _open_own_model(name: str, store: Store) -> TableModel:
-    """Return the member's personalised model, with a warning unless it is based on the study's final model."""
-    file = locate_own_model(name)
+def _open_own_model(settings: FederationSettings) -> TableModel:
+    file = locate_own_model(settings.name)
     if not file.is_file():
-        raise NotFound(f"There is no personalised model of {name} yet. Choose Personalise on the study's page.")
+        raise NotFound(f"There is no personalised model of {settings.name} yet. Choose Personalise on its page.")
     model = read_file_model(file)
-    newest_key = keys.Model(name, require_newest_model(store, name))
-    newest_content = store.read(str(newest_key), limit=ANY_SIZE)
-    base_digest = layout.layout_of(file.read_bytes()).metadata.get("global_sha256")
-    is_current = base_digest == sha256(newest_content)
-    if is_current and FINAL in layout.layout_of(newest_content).metadata:
-        return model
-    return replace(model, notices=(_OUTDATED, *model.notices))
-
-
-def _describe_early_end(store: Store, settings: FederationSettings) -> str | None:
-    """Return a warning about the model of a study that was cut short; None if it runs, or ended as agreed."""
-    newest_round = require_newest_model(store, settings.name)
-    reason = final_reason(open_model(store, settings.name, newest_round))
-    if reason is None or reason not in (*DISCARDING, "void"):
-        return None
-
-    completed_rounds = newest_round  # model n is written after n rounds
-    if reason in DISCARDING:  # the study was stopped or abandoned, which discards its last round
-        completed_rounds -= 1
-    else:  # the study ended because its last `VOID_ROUNDS` rounds were void
-        completed_rounds -= VOID_ROUNDS
-    return f"The study ended early: {REASONS[reason]}. Its model {_describe_defects(settings, completed_rounds)}."
-
-
-def _describe_defects(settings: FederationSettings, completed_rounds: int) -> str:
-    """Return what a model lacks after `completed_rounds`, as a phrase such as "is unfinished"."""
-    plan = kind_of(settings).plan
-    if not plan:  # only a model that is fitted from sums has a plan of its rounds
-        return "is unfinished"
-    # The rounds on held-out rows only evaluate. Training is complete if no other kind of round was left.
-    is_training_complete = all(planned.held_out for planned in plan[completed_rounds:])
-    was_evaluated = any(planned.held_out for planned in plan[:completed_rounds])
-    defects = []
-    if not is_training_complete:
-        defects.append("is unfinished")
-    if not was_evaluated:
-        defects.append("was never evaluated")
-    return " and ".join(defects) or "may be unfinished"
+    return replace(model, notices=(*warn_of_own_model(settings, file.read_bytes()), *model.notices))
 
 
 def _read_case(model: TableModel, names: Names) -> dict[str, str]:
@@ -269,19 +224,13 @@ def _render_case(name: str, model: TableModel, case: dict[str, str], source: Sou
 
 
 def _read_names(name: str) -> Names:
-    return Names(read_settings(current_party().open_study(name), name))
+    return Names(_read_settings(name))
 
 
 def _find_known_ranges(model: TableModel) -> dict[str, tuple[float, float]]:
-    """Return the ranges to show beside the inputs.
-
-    Where the schema has no range, a GLM or a survival model derives a very wide one from the data, to detect a wrong
-    unit. Such a range is not shown.
-    """
-    ranges = {name: ends for name, ends in model.ranges.items() if all(map(math.isfinite, ends))}
-    if not model.table.is_regression:  # neither a GLM nor a survival model
-        return {name: _round_range(*ends) for name, ends in ranges.items() if not is_hidden(*ends)}
-    return {name: ends for name, ends in ranges.items() if getattr(model.table.columns[name], "range", None)}
+    """Return the ranges to show beside the inputs."""
+    ranges = {name: ends for name, ends in model.known_ranges.items() if not is_hidden(*ends)}
+    return {name: _round_range(*ends) for name, ends in ranges.items()} | dict(model.own_ranges)
 
 
 def _round_range(low: float, high: float) -> tuple[float, float]:
@@ -296,13 +245,14 @@ def _render_forms(
     name: str, model: TableModel, error: str | None = None, case_result: CaseResult | None = None, **values: Any
 ) -> str:
     names = _read_names(name)
+    survival = model.table.survival
     return render(
         "score.html",
         name=name,
         address=_locate_forms(name),
         model=model,
         format_fields=list_format_fields(model.table),
-        default_horizon=format_number(model.table.survival.grid[-1]) if model.table.survival else None,
+        default_horizon=format_number(survival.horizon or survival.grid[-1]) if survival else None,
         has_own_format=read_client_for(current_party().client_file, name).file not in (None, FileFormat()),
         ranges=_find_known_ranges(model),
         limit=UPLOAD_LIMIT,

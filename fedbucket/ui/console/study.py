@@ -22,12 +22,19 @@ from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.reports.render.page import describe_page
 from fedbucket.reports.render.serving import render_recorded
 from fedbucket.reports.runs import export
+from fedbucket.reports.runs.client_buckets import list_saved_models
 from fedbucket.reports.runs.lookup import model_file
 from fedbucket.reports.runs.watch import View, Watch, choose_poll_interval
 from fedbucket.studies.approve.review_notices import warn_of_custom_code
 from fedbucket.studies.approve.review_summary import name_kind
 from fedbucket.studies.approve.study_text import describe_study
-from fedbucket.studies.members.member_access import is_waiting, open_member, read_own_decision, study_store
+from fedbucket.studies.members.member_access import (
+    can_withdraw,
+    is_waiting,
+    open_member,
+    read_own_decision,
+    study_store,
+)
 from fedbucket.studies.monitor.overview import StudyDetails, describe_rejections, read_details, read_own_part
 from fedbucket.studies.monitor.status_text import describe_void_rounds, list_notes, name_state
 from fedbucket.studies.monitor.study_state import derive_state
@@ -77,9 +84,9 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
     """Return a study's report or progress. An unreadable study gets a page on which a member can still leave it."""
     party = current_party()
     is_member_study = party.is_member and bool(consortium_of(name))
-    decision = None
-    if is_member_study:
-        decision = read_own_decision(open_member(party.client_file), name)
+    member = open_member(party.client_file) if is_member_study else None
+    decision = read_own_decision(member, name) if member else None
+    own_part = {"decision": decision, "can_withdraw": member is not None and can_withdraw(member, name)}
     try:
         progress = _read_progress(name)
         if prefers_report and progress["has_results"]:
@@ -92,9 +99,9 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
                 **page,
             )
         decision_text = None
-        if decision is not None:
-            decision_text = _describe_decision(decision, open_member(party.client_file).id, progress["status"])
-        return render("study.html", name=name, decision=decision, decision_text=decision_text, **progress)
+        if member and decision:
+            decision_text = _describe_decision(decision, member.id, progress["status"])
+        return render("study.html", name=name, decision_text=decision_text, **own_part, **progress)
     except UpgradeNeeded as error:
         if not is_member_study:
             raise
@@ -102,7 +109,8 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
     except NotFound:  # this is a StoreError too, but does not mean that the bucket is unreachable
         raise
     except (StoreError, OSError) as error:  # a member can still withdraw
-        return render("unreachable.html", name=name, decision=decision, error=str(error)), 503
+        has_model = party.is_member and name in list_saved_models(party.client_file)
+        return render("unreachable.html", name=name, error=str(error), has_model=has_model, **own_part), 503
 
 
 def _describe_decision(decision: str, member: str, status: Status) -> str:
@@ -122,9 +130,8 @@ def render_newer_study(name: str, error: UpgradeNeeded) -> str:
     # `concerns` is false only if the study's roster is known and lacks this member.
     owes_decision = decision == "undecided" and error.concerns(member.id)
     can_decide = owes_decision and is_waiting(study_store(member, name), name)
-    return render(
-        "newer.html", name=name, reason=str(error), digest=error.settings_sha256, decision=decision, is_open=can_decide
-    )
+    own_part = {"decision": decision, "is_open": can_decide, "can_withdraw": can_withdraw(member, name)}
+    return render("newer.html", name=name, reason=str(error), digest=error.settings_sha256, **own_part)
 
 
 def _read_progress(name: str) -> dict[str, Any]:
@@ -135,10 +142,11 @@ def _read_progress(name: str) -> dict[str, Any]:
     view = Watch(store, name, run=None).poll()
     status = view.status
     details = read_details(store, name, client=None)
+    rejected_updates = {}
     if party.is_member:
-        rejected_updates = read_own_part(party.client_file, store, name).rejected
-    else:
-        rejected_updates = {}
+        own_part = read_own_part(party.client_file, store, name)
+        rejected_updates = own_part.rejected
+        status = own_part.correct(status)
     notices = [
         *list_study_notices(settings, weights=count_initial_weights(store, settings)),
         *warn_of_custom_code(settings),
@@ -164,7 +172,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "answers": {answer.client: answer for answer in status.answers},
         "name_state": name_state,
         "sections": sections,
-        "has_results": bool(status.finished) and status.round > 0,  # a study can end before any round has closed
+        "has_results": details.has_results,
         "kind": name_kind(settings),
         "has_model": kind_of(settings).has_model,
         "no_scoring": explain_no_scoring(settings),

@@ -8,7 +8,7 @@ mistake in the form raises `RequestError`.
 """
 
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
@@ -25,7 +25,6 @@ from fedbucket.table_models.proposals.choice import request_named
 from fedbucket.table_models.proposals.defaults import (
     ADDITIONS,
     MECHANISM,
-    TARGET_SETTINGS,
     choose_unit,
     propose_privacy,
 )
@@ -45,7 +44,7 @@ from fedbucket.ui.console.form_choices import (
     split_criterion,
     suggest_epsilon,
 )
-from fedbucket.ui.console.study_source import DraftSource
+from fedbucket.ui.console.study_source import DraftSource, drop_missing_level, drop_other_columns, set_target
 from fedbucket.ui.console.typed_numbers import format_number, parse_number, parse_numbers, parse_positive
 
 _REGRESSION_SETTINGS_WITHOUT_FIELD = ("ridge", "robust", "ties")
@@ -141,7 +140,16 @@ class StudyForm:
         target = None
         if self.kind in {"odds", "prediction"}:
             target = self._read_outcome()
-        return Scope(target, include=include, is_private=self._is_private)
+        event = self._read_predicted_event() if self.kind == "prediction" else None
+        return Scope(target, include=include, is_private=self._is_private, event_level=event)
+
+    def _read_predicted_event(self) -> str | None:
+        """Return the level whose risk a prediction gives; None unless its outcome has two levels."""
+        outcome = self._read_outcome()
+        events = {value: level for value, (name, level) in list_events(self.source.schema).items() if name == outcome}
+        if events and self._read("event") not in events:
+            raise RequestError("event", f"choose the level of {outcome!r} whose risk is predicted")
+        return events.get(self._read("event"))
 
     def read_analysis(self, find_model: FindModel) -> ModelRequest | None:
         """Return the request of the chosen kind; None for the draft's own analysis."""
@@ -165,6 +173,8 @@ class StudyForm:
         """Return the setting `table.link` by its path; empty if the study has no link, or keeps that of its source."""
         is_additive = self.kind == "prediction" and self._read("method") in ("", DEFAULT_MODEL)
         if not is_additive or not isinstance(self.source.schema.columns[self._read_outcome()], Numeric):
+            if self.kind == "prediction" and self._read("link"):
+                raise RequestError("link", "applies only to an additive model of a number: choose the first entry")
             return {}
         link = self._read("link")
         if not link and self._is_private:
@@ -229,15 +239,15 @@ class StudyForm:
 
         validates_event = self.kind == "validation" and self._read("validated") in (SCORE, COLUMN)
         if self.kind in {"odds", "survival", "prediction"} or validates_event:
-            _drop_missing_level(table["columns"][self._read_outcome()])
+            drop_missing_level(table["columns"][self._read_outcome()])
         kept_columns = self._list_kept_columns(list(table["columns"]))
         if self.kind in {"odds", "survival", "prediction"}:
-            _set_target(table, self._read_outcome())
+            set_target(table, self._read_outcome())
         elif self.kind == "baseline" and table["target"] not in kept_columns:
-            _set_target(table, self._find_target(kept_columns))
+            set_target(table, self._find_target(kept_columns))
         if MODELS[self.model].is_descriptive and not self.is_drafted_kind:
             table["outcome_required"] = False  # the form names no outcome, so no row is left out for lack of one
-        _drop_other_columns(table, kept_columns)
+        drop_other_columns(table, kept_columns)
         return draft
 
     def _apply_labels(self, table: dict[str, Any]) -> None:
@@ -283,7 +293,7 @@ class StudyForm:
         """Return a column to name as `target`. Every schema needs a target, although a baseline table has none."""
         columns = self.source.schema.columns
         for name in candidates:
-            if columns[name].kind == "numeric" or _count_levels(columns[name]) > 1:
+            if columns[name].kind == "numeric" or len(getattr(columns[name], "levels", ())) > 1:
                 return name
         raise RequestError("described", "tick a number or a category too")
 
@@ -366,6 +376,9 @@ class StudyForm:
         if self.kind == "prediction":
             return inputs
         log_scale_columns = self._read_columns("logged")
+        for name in log_scale_columns:
+            if name not in inputs:
+                raise RequestError("inputs", f"{name!r} is no input: tick it too, or untick log({name})")
         return [f"log({name})" if name in log_scale_columns else name for name in inputs]
 
     def _read_validation(self) -> dict[str, Any]:
@@ -376,7 +389,7 @@ class StudyForm:
         if subject not in (SCORE, COLUMN):
             return options | {"study": subject}
         options["event"] = "=".join(self._read_event())
-        options["time"] = self._read_column("time") if horizon else None
+        options["time"] = self._read_column("time")
         if subject == SCORE:
             return options | {"score": _parse_score(self._read("score"), self.source.schema)}
         if self._read_column("predictions") is None:
@@ -443,40 +456,6 @@ class StudyForm:
 
 def _is_input(column: str, terms: list[str]) -> bool:
     return column in terms or f"log({column})" in terms
-
-
-def _drop_other_columns(table: dict[str, Any], kept_columns: list[str]) -> None:
-    """Move all other columns of a `[table]` to `ignore`, and remove the settings that name them."""
-    dropped_columns = [name for name in table["columns"] if name not in kept_columns]
-    ignored_columns = [name for name in table.get("ignore", ()) if name not in kept_columns]
-    table["columns"] = {name: column for name, column in table["columns"].items() if name in kept_columns}
-    table["ignore"] = ignored_columns + dropped_columns
-    table["learned"] = [name for name in table.get("learned", ()) if name in kept_columns]
-    if table.get("exposure_column") in dropped_columns:
-        del table["exposure_column"]
-
-
-def _count_levels(column: object) -> int:
-    """Return the number of a column's levels; 0 for a kind of column that has none."""
-    return len(getattr(column, "levels", ()))
-
-
-def _drop_missing_level(column: dict[str, Any]) -> None:
-    """Remove an outcome's level for missing values. A row without an outcome is left out, and is no class."""
-    if "levels" in column:
-        column["levels"] = [level for level in column["levels"] if level]
-    if column.get("reference") == "":
-        column["reference"] = None
-
-
-def _set_target(table: dict[str, Any], target: str) -> None:
-    """Set a `[table]`'s target. If it changes, remove the settings that were chosen for the previous target."""
-    columns: Mapping[str, Any] = table["columns"]
-    if target != table["target"]:
-        for name in ("event_first", *TARGET_SETTINGS):
-            table.pop(name, None)
-    table["target"] = target
-    table["task"] = "classification" if columns[target]["kind"] == "category" else "regression"
 
 
 def _parse_score(text: str, schema: Table) -> Score:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from pathlib import PurePath
 from typing import Any
 
 from flask import request
@@ -26,6 +27,7 @@ class StudyRow:
 
     Attributes:
         title: its purpose, or else its name.
+        table: the name by which it asks for a table, or else the member's file.
         answer: the result of a finished study, or the progress of an unfinished one.
         deadline: when this member's time to decide ends, in seconds since 1970; None if no decision is pending.
     """
@@ -109,7 +111,7 @@ def _build_row(details: StudyDetails) -> StudyRow:
         details,
         title=shorten(study_settings.purpose, _TITLE_WORDS) if study_settings else study.federation,
         kind=name_kind(settings) if settings else "",
-        table=study.table,
+        table=study.table or PurePath(study.own_data or "").name,
         state=_describe_state(details),
         answer=_find_answer(details),
         notes=tuple(map(_as_sentence, notes)),

@@ -59,6 +59,8 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
             _echo_deleted(run, store, name, as_json)
             return
         status = status_of(store, name, run_folder(run))
+        own_part = read_own_part(Path(run), store, name) if is_client_file(run) else None
+        status = own_part.correct(status) if own_part else status
         outcome = status.outcome  # None until the study has ended
         settings = read_settings(store, name)
         # The assessment holds the final model's results, as fields of summary.json. It is empty if there are none.
@@ -77,8 +79,8 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
             content = {"warning": warning, **asdict(status), **assessment}
             if settings.has_made_up_rows:
                 content[MARK_COLUMN] = True
-            if is_client_file(run):
-                content["own"] = asdict(read_own_part(Path(run), store, name))
+            if own_part:
+                content["own"] = asdict(own_part)
                 content["table_changed"] = table_change
                 content["own_errors"] = [problem.model_dump() for problem in problems]
                 content["own_notices"] = [notice.to_json() for notice in own_notices]
