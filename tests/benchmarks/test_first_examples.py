@@ -22,7 +22,6 @@ def test_the_template_wins_on_all_strains_and_not_on_a_sites_own(example):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The model is miscalibrated")  # the noise decides whether it is underconfident
-@pytest.mark.filterwarnings("ignore:The study found no scale")  # the digits' border pixels are almost always 0
 @pytest.mark.parametrize("example", ["loop-tutorial", "simulate"])
 def test_the_network_beats_every_site(example):
     (summary,) = run_example(example, runs=1)

@@ -42,11 +42,11 @@ def without_figures(text):
 
 def test_the_model_is_rehearsed_and_then_trained_by_three_sites(tmp_path):
     assert len(REHEARSAL.splitlines()) <= 15
-    shortened = (REHEARSAL + CREATION).replace("epsilon=4", "epsilon=4, rounds=8, self_tuning=True")
+    shortened = (REHEARSAL + CREATION).replace("epsilon=4", "epsilon=4, rounds=16, self_tuning=True")
     (tmp_path / "rehearse.py").write_text(shortened, encoding="utf-8")
     output = run_shell("python rehearse.py", tmp_path)
     shown = README.partition(REHEARSAL)[2].split("```")[2].removeprefix("text")
-    for part in re.split(r"…|is significantly [^.]+\.", shown):  # eight rounds can give another verdict
+    for part in re.split(r"…|is significantly [^.]+\.", shown):  # so few rounds can give another verdict
         assert without_figures(part) in without_figures(output)
 
     data_and_model, _, _ = REHEARSAL.partition("run = ")

@@ -74,15 +74,15 @@ def judge_tuned_fit(record: TuningRecord | None, settings: FederationSettings) -
     if excess > _CLIPPED_SHARE_MARGIN * record.recent_noise:
         yield Notice(
             "miscalibrated",
-            "Clipping has probably biased the model: rare events and large values may be predicted far too low.",
-            "The clip norm stayed too small for the largest gradients.",
+            "Clipping has probably biased the model, so its risks and large values are not to be used.",
+            "The clip norm stayed too small for the largest gradients, so they may be predicted far too low.",
             f"{_CALIBRATION} If they differ, a new study needs more rounds, more examples or a larger ε.",
         )
     elif record.recent_mass < CLEAR_MASS * record.recent_noise:
         yield Notice(
             "unchecked-fit",
-            "Clipping may have biased the model: a rare event may be predicted far too low.",
-            "Most gradients were so small that the noise hid how much was clipped.",
+            "Clipping may have biased the model, so its risks of rare events are not to be used without a check.",
+            "Most gradients were so small that the noise hid how much was clipped. Such risks may be far too low.",
             f"{_CALIBRATION} {_LESS_NOISE}",
         )
     if not record.found_scale:

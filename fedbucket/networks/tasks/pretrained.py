@@ -134,7 +134,8 @@ def _has_left_start(weight: NDArray[Any], bias: NDArray[Any]) -> bool:
         return True
     is_narrowing = len(weight) <= weight[0].size < _MAX_DRIFTING_INPUTS  # other schemes are then clearly larger
     has_drifted = is_narrowing and 3 * np.square(weight).mean() < (_MAX_SIZE_DRIFT * bound) ** 2
-    return bool(is_small and (largest_bias > 1 or has_drifted or not has_initial_size(weight)))
+    has_grown = np.square(weight).mean() > 2 * bound**2 and not has_initial_size(weight)  # beyond He's scheme
+    return bool(is_small and (largest_bias > 1 or has_drifted or has_grown))
 
 
 def _is_unusual_table(weight: NDArray[Any]) -> bool:

@@ -73,6 +73,58 @@ def test_a_fixed_rate_is_small_too(tmp_path):
     assert settings.strategy.learning_rate == pytest.approx(0.00075, rel=0.05)
 
 
+def build_fresh():
+    torch.manual_seed(0)
+    return nn.ModuleDict({"codes": nn.Embedding(30, 4), "first": nn.Linear(4, 8), "norm": nn.BatchNorm1d(8)})
+
+
+@pytest.mark.parametrize(
+    ("choice", "is_scaled", "is_shrunk", "is_converted"),
+    [
+        (None, True, True, True),
+        (True, False, False, False),
+        ("codes", True, False, True),
+        (["first.*", "norm"], False, True, False),
+    ],
+)
+def test_the_user_overrules_the_guess_everywhere(tmp_path, choice, is_scaled, is_shrunk, is_converted):
+    _, model = plan(tmp_path, build_fresh(), pretrained=choice)
+    weights = layout.load(model)
+    assert ("first.input_scaling.scale" in weights) == is_scaled
+    assert (weights["codes.weight"].std() < 0.1) == is_shrunk
+    assert ("norm.converted_to_group_norm" in weights) == is_converted
+    assert ("codes.weight" in read_plan(model, "rates")["pretrained"]) != is_shrunk
+
+
+def test_false_overrules_a_model_that_looks_trained(tmp_path, capsys):
+    _, model = plan(tmp_path, build_pretrained(), pretrained=False)
+    assert read_plan(model, "rates")["pretrained"] == []
+    assert "0.input_scaling.scale" in layout.load(model)
+    assert "no trained tensor is taken as pretrained" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("choice", "names"), [(None, TRAINED), (False, ()), (["3"], ("3.bias", "3.weight"))])
+def test_the_rates_of_fedavg_follow_the_choice(tmp_path, choice, names):
+    _, model = plan(tmp_path, build_pretrained(), epsilon=None, local_epochs=1, pretrained=choice)
+    assert tuple(read_plan(model, "rates")["pretrained"]) == names
+
+
+@pytest.mark.parametrize("choice", [1, [0], ["encoder"]])
+def test_a_wrong_choice_is_refused(tmp_path, choice):
+    with pytest.raises(SettingsError, match="pretrained"):
+        plan(tmp_path, build_fresh(), pretrained=choice)
+
+
+@pytest.mark.parametrize("initialise", [None, nn.init.xavier_uniform_, nn.init.kaiming_normal_, nn.init.orthogonal_])
+def test_small_new_layers_are_not_taken_as_pretrained(initialise):
+    torch.manual_seed(0)
+    for inputs, outputs in [(3, 16), (16, 2), (32, 1), (20, 20), (64, 10)] * 5:
+        layer = nn.Linear(inputs, outputs).requires_grad_(requires_grad=False)
+        if initialise:
+            initialise(layer.weight)
+        assert find_pretrained({name: weight.numpy() for name, weight in layer.named_parameters()}) == []
+
+
 def test_an_unknown_name_is_refused(tmp_path):
     with pytest.raises(SettingsError, match=r"'9\.weight'"):
         plan(tmp_path, build_pretrained(), {"strategy.pretrained": ["9.weight"]})
