@@ -9,7 +9,7 @@ from tests.support.studies.parties import Parties
 pytestmark = pytest.mark.lengthy
 
 MEMBERS = ("hill", "lake")
-DRAFT = "new net --dictionary codebook.csv --target weight --model mlp --input age --input admitted"
+DRAFT = "new net --dictionary codebook.csv --target weight --model mlp --link identity --input age --input admitted"
 
 
 def finish(parties, study):
