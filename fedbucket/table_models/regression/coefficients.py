@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, model_validator
 
 from fedbucket.learners.results.rows import Rows
 from fedbucket.protocol.absences import MissingSites
@@ -19,6 +19,20 @@ WEIGHTED_ROWS = Notice(
     "miss these.",
     "Run a new study, which gets today's method.",
 )
+# The reasons for which an estimate is wrong or arbitrary, and not merely imprecise.
+OTHER_UNIT = (
+    "a site seems to use another unit, as the sites' values differ eightfold. That site declares a `factor`. If the "
+    "units are the same, set `same_unit = true` for the column. Then repeat the study"
+)
+NOT_ADJUSTED = (
+    "it is related to an input that a site seems to have in another unit, and so is not adjusted for that input. "
+    "Repeat the study once that site has declared a `factor`"
+)
+INSEPARABLE = "it cannot be separated from site or from other inputs, as when it is constant within sites"
+SEPARATING = (
+    "it grows without limit, as when its level or the reference level has no events, or only events. Merge rare "
+    "levels, or choose another reference level. If the input is only very strong, use more rounds"
+)
 _MAX_NAMES = 8  # the maximum number of terms or columns that a sentence lists
 
 
@@ -26,7 +40,7 @@ class Coefficient(Document):
     """One term's coefficient, per unit of its column.
 
     Attributes:
-        estimate: None if the study's figures show that it is wrong, because a site seems to use another unit.
+        estimate: None if `withheld` says that it is wrong or arbitrary, as when a site seems to use another unit.
         low, high: the 95 % interval. Like the standard error and the p-value, they are None if `withheld` is set.
         ratio, ratio_low, ratio_high: the odds, rate or hazard ratio with its interval; None for a term without a ratio.
         withheld: why the term has no interval.
@@ -44,6 +58,13 @@ class Coefficient(Document):
     ratio_high: float | None
     withheld: str | None = None
     applies_at: str | None = Field(default=None, exclude_if=lambda condition: condition is None)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _withhold_wrong_estimate(cls, fields: Any) -> Any:
+        if isinstance(fields, dict) and fields.get("withheld") in (OTHER_UNIT, NOT_ADJUSTED, INSEPARABLE, SEPARATING):
+            return fields | {"estimate": None, "ratio": None}
+        return fields
 
 
 class CurvePoint(Document):

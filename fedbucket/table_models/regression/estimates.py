@@ -5,7 +5,17 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fedbucket.table_models.regression.coefficients import Coefficient, CurvePoint, Estimates, Ratio, format_first_names
+from fedbucket.table_models.regression.coefficients import (
+    INSEPARABLE,
+    NOT_ADJUSTED,
+    OTHER_UNIT,
+    SEPARATING,
+    Coefficient,
+    CurvePoint,
+    Estimates,
+    Ratio,
+    format_first_names,
+)
 from fedbucket.table_models.regression.design import Term
 from fedbucket.table_models.regression.life_table import Z95, LifeTable
 from fedbucket.table_models.regression.model import RegressionModel
@@ -13,7 +23,7 @@ from fedbucket.table_models.regression.other_units import find_other_units, find
 from fedbucket.table_models.regression.output.notes import SITE_LEVEL, list_notes
 from fedbucket.table_models.regression.site_estimates import estimate_by_site
 from fedbucket.table_models.regression.state import RegressionState
-from fedbucket.table_models.regression.status import USABLE, FitStatus, Withheld
+from fedbucket.table_models.regression.status import FitStatus, Withheld
 from fedbucket.table_models.sums.row_flow import read_flow
 from fedbucket.tables.rows.encoding import Floats
 
@@ -37,17 +47,10 @@ _REASONS_BY_CODE = {
     Withheld.TOO_WIDE: "the noise is too large for its rows and events, or for those of its reference level",
     Withheld.OUTLIERS: "an input has values very far from the rest: take its logarithm, or agree on a range or a scale",
     Withheld.LONG_TAIL: "the outcome may have a long tail that noise hides: merge rare levels, or narrow its bounds",
-    Withheld.INSEPARABLE: "it cannot be separated from site or from other inputs, as when it is constant within sites",
+    Withheld.INSEPARABLE: INSEPARABLE,
+    Withheld.SEPARATING: SEPARATING,
     Withheld.DEPENDS_ON_WITHHELD: "it depends on a term whose interval is withheld",
 }
-OTHER_UNIT = (
-    "a site seems to use another unit, as the sites' values differ eightfold. That site declares a `factor`. If the "
-    "units are the same, set `same_unit = true` for the column. Then repeat the study"
-)
-NOT_ADJUSTED = (
-    "it is related to an input that a site seems to have in another unit, and so is not adjusted for that input. "
-    "Repeat the study once that site has declared a `factor`"
-)
 _REFRESH_HINT = "If a table changed in the last rounds, that can be the cause: repeat the study."
 _MORE_ROUNDS = "pass a larger --rounds, or `--set rounds=N` to `start`"
 _LARGEST_LOG = 700  # its exponential is still a finite float
@@ -73,6 +76,7 @@ def estimate(model: RegressionModel) -> Estimates:
     )
     if model.is_noised and within_sites and all(coefficient.withheld for coefficient in within_sites):
         withheld_reason = _explain_no_intervals(model.status, within_sites)
+    misread_terms = [entry.term for entry in coefficients if entry.withheld == OTHER_UNIT]
     goodness = model.goodness
     goodness_fields = goodness._asdict() if goodness else {}
     return Estimates(
@@ -88,7 +92,7 @@ def estimate(model: RegressionModel) -> Estimates:
         notes=tuple(list_notes(model)),
         spreads=dict(zip(model.design.numbers, fit.scales.tolist(), strict=True)),  # by numeric column
         curve_rows=curve_rows,
-        by_site=tuple(estimate_by_site(model)),
+        by_site=tuple(estimate_by_site(model, misread_terms)),
         missing=model.attendance.fit,
         missing_from_curves=model.attendance.curves if curve_points else None,
         **goodness_fields,
@@ -120,7 +124,7 @@ def describe_problem(model: RegressionModel) -> str | None:
     """Return why a model has no estimates, or None if it has estimates."""
     if not model.fitted_rounds:
         return "No fitting round was completed."
-    if model.status in USABLE:
+    if model.has_estimates:
         return None
     flags = RegressionState(model.state).flagged
     flagged_terms = [term for term, flag in zip(model.design.terms, flags, strict=True) if flag]
@@ -176,14 +180,11 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
         if code == Withheld.NOT_ESTIMABLE:  # an undetermined intercept, because a site added nothing to the fit
             continue
         withheld_reason = _REASONS_BY_STATUS.get(model.status) or _REASONS_BY_CODE.get(code)
-        if design.is_site_level(term, model.is_noised) and code != Withheld.INSEPARABLE:
+        if design.is_site_level(term, model.is_noised) and code not in (Withheld.INSEPARABLE, Withheld.SEPARATING):
             withheld_reason = SITE_LEVEL
-        has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
+        has_ratio = not is_intercept and model.table.family != "gaussian"
+        withheld_reason = wrong_terms.get(term, withheld_reason)
         coefficient = _make_coefficient(design.name_term(term), value, error, withheld_reason, has_ratio)
-        if term in wrong_terms:
-            coefficient = _make_coefficient(coefficient.term, value, error, wrong_terms[term], has_ratio=False)
-        if term in wrong_terms or code == Withheld.INSEPARABLE:  # it is wrong or arbitrary, and not merely imprecise
-            coefficient = coefficient.model_copy(update={"estimate": None})
         conditions = [f"{column} = {origin}" for column, origin in design.list_conditions(term)]
         yield coefficient.model_copy(update={"applies_at": " and ".join(conditions) or None})
 

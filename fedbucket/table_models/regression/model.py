@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Table
@@ -21,7 +22,7 @@ from fedbucket.table_models.regression.design import SITE, Design, count_parsed_
 from fedbucket.table_models.regression.private_fit.responses import BoundedResponses
 from fedbucket.table_models.regression.private_fit.state import ClippedState
 from fedbucket.table_models.regression.state import RegressionState
-from fedbucket.table_models.regression.status import FitStatus, Withheld
+from fedbucket.table_models.regression.status import USABLE, FitStatus, Withheld
 from fedbucket.table_models.sums.learner import State
 from fedbucket.table_models.sums.ranges import list_hidden_columns
 from fedbucket.tables.rows.columns import Columns, Parsed
@@ -30,6 +31,11 @@ from fedbucket.tables.rows.encoding import Floats, range_ends
 # Thresholds for the share of a term's variance that the site effects explain.
 _INSEPARABLE_SHARE = 0.99  # above it, the interval is withheld
 _NEARLY_INSEPARABLE_SHARE = 0.95  # above it, an interval that is already withheld is attributed to the site effects
+
+# A term of an unfinished exact fit has settled if its last step and its standard error are below these limits, in
+# standardised units. A larger error means that separation has left no information on the term.
+_SETTLED_STEP = 1e-3
+_SETTLED_ERROR = 5.0
 
 _MIN_INFORMATION = 0.1  # the floor for the eigenvalues of the whitened information per row, which should be near 1
 _PLAUSIBLE_SCALES = 6  # a value is reported as unusual if |value − centre| / scale exceeds this
@@ -109,16 +115,31 @@ class RegressionModel:
             is_collinear = shares > _INSEPARABLE_SHARE
             is_likely_cause = is_already_withheld & (shares > _NEARLY_INSEPARABLE_SHARE)
             codes = np.where(is_collinear | is_likely_cause, Withheld.INSEPARABLE, codes)
-        inseparable = codes == Withheld.INSEPARABLE
-        if inseparable.any():
-            # Terms are fitted on standardised columns, but reported in the columns' own units. The conversion mixes an
-            # interaction into its main effects, so an inseparable interaction makes those inseparable too.
-            conversion = self.design.to_own_units(self.state)  # shape (reported terms, fitted terms)
-            depends_on_inseparable = (conversion[:, inseparable] != 0).any(axis=1)
-            codes = np.where(depends_on_inseparable, Withheld.INSEPARABLE, codes)
+        if self.status == FitStatus.SEPARATED:
+            codes = np.where((codes == Withheld.GIVEN) & ~self.is_settled, Withheld.SEPARATING, codes)
+        for reason in (Withheld.SEPARATING, Withheld.INSEPARABLE):
+            if (codes == reason).any():
+                # Terms are fitted on standardised columns, but reported in the columns' own units. The conversion mixes
+                # an interaction into its main effects, which then have no estimate either.
+                conversion = self.design.to_own_units(self.state)  # shape (reported terms, fitted terms)
+                codes = np.where((conversion[:, codes == reason] != 0).any(axis=1), reason, codes)
         # Replace any code that is not a member of `Withheld`.
         codes = np.where(np.isin(codes, list(Withheld)), codes, Withheld.NO_INFORMATION)
         return [Withheld(int(code)) for code in codes]
+
+    @property
+    def is_settled(self) -> NDArray[np.bool_]:
+        """Marks the terms of an exact fit that have converged, even if others grow without limit."""
+        fit = self.tensors
+        steps = np.abs(fit.coefficients - self.state.get("fit.accepted", np.inf))  # where the last step started
+        return np.asarray((steps < _SETTLED_STEP) & (np.diag(fit.covariance) < _SETTLED_ERROR**2) & (fit.flagged == 0))
+
+    @property
+    def has_estimates(self) -> bool:
+        """Whether the fit gives estimates. Under separation, the terms that do not diverge reach their limits."""
+        if self.status == FitStatus.SEPARATED:
+            return bool((np.equal(self.withheld, Withheld.GIVEN) & ~self.design.is_intercept).any())
+        return self.status in USABLE
 
     def _measure_site_collinearity(self) -> Floats:
         """Return the share of each term's error variance that the site effects' errors explain; 0 for intercepts.

@@ -18,7 +18,8 @@ from fedbucket.table_models.regression.model import RegressionModel
 from fedbucket.table_models.sums.per_site import drop_sites
 from fedbucket.tables.rows.encoding import Floats
 
-_BY_TERM = ("model.coefficients", "model.covariance", "model.flagged", "model.withheld")  # every axis lists the terms
+# Every axis of these tensors lists the terms.
+_BY_TERM = ("model.coefficients", "model.covariance", "model.flagged", "model.withheld", "fit.accepted")
 
 
 class Outsiders(NamedTuple):

@@ -4,7 +4,7 @@ The estimates come from the fits without noise that `PerSiteLearner` runs for ea
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from fedbucket.table_models.regression.coefficients import SiteEstimate
 from fedbucket.table_models.regression.model import RegressionModel
@@ -12,15 +12,10 @@ from fedbucket.table_models.regression.state import ExactState
 from fedbucket.table_models.regression.status import FitStatus, Withheld
 from fedbucket.table_models.sums.per_site import list_sites, read_sites
 
-# If a site's fit has not converged, a term still gets an estimate if its own last step and its standard error are below
-# these limits. Both are in standardised units.
-_LARGEST_STEP = 1e-3
-_LARGEST_STANDARD_ERROR = 5.0  # a larger one means that separation has left no information on the term
-
 _MIN_VARIANCE = 1e-20  # a smaller variance of a coefficient counts as 0
 
 
-def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
+def estimate_by_site(model: RegressionModel, misread_terms: Collection[str] = ()) -> Iterator[SiteEstimate]:
     """Yield a `SiteEstimate` for each site and each term of the main input. A missing estimate has a `problem`."""
     design = model.design
     states = read_sites(model.state, list_sites(model.state))  # a site that missed the last round maps to None
@@ -36,7 +31,9 @@ def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
                 continue
             fit = ExactState(state)
             rows = round(fit.counts.rows)
-            problem = _find_problem(RegressionModel(model.table, state), index)
+            problem = (
+                "units differ" if term in misread_terms else _find_problem(RegressionModel(model.table, state), index)
+            )
             if problem is not None:
                 yield SiteEstimate(site=site, term=term, rows=rows, problem=problem)
                 continue
@@ -58,6 +55,8 @@ def _find_problem(site_model: RegressionModel, index: int) -> str | None:
         return "no events"
     if site_model.table.family == "binomial" and events == rows:
         return "only events"
+    if site_model.withheld[index] == Withheld.SEPARATING:
+        return "separation"
     has_interval = site_model.withheld[index] == Withheld.GIVEN  # any other value is a reason to withhold it
     if not has_interval:
         return "constant or collinear"
@@ -66,12 +65,6 @@ def _find_problem(site_model: RegressionModel, index: int) -> str | None:
     has_variance = variance > _MIN_VARIANCE
     if site_model.status == FitStatus.TOO_FEW_ROWS or not has_variance:
         return "too few rows"
-    # `accepted_coefficients` is where the last Newton step started.
-    step = abs(fit.coefficients[index] - fit.accepted_coefficients[index])
-    is_collinear_or_separated = bool(fit.flagged[index])
-    has_settled = step < _LARGEST_STEP and variance < _LARGEST_STANDARD_ERROR**2 and not is_collinear_or_separated
-    if site_model.status == FitStatus.CONVERGED or has_settled:
+    if site_model.status == FitStatus.CONVERGED or site_model.is_settled[index]:
         return None
-    if site_model.status == FitStatus.SEPARATED:
-        return "separation"
     return "not converged"

@@ -33,6 +33,7 @@ class Withheld(IntEnum):
     OUTLIERS = 5  # an input has values very far from the rest
     LONG_TAIL = 6  # the outcome may have a long tail that the noise hides
     INSEPARABLE = 7  # the term is collinear with the site effects or with other inputs
+    SEPARATING = 8  # the coefficient grows without limit. This is derived when a model is read, and never stored
 
 
 USABLE = (FitStatus.CONVERGED, FitStatus.TOO_NOISY, FitStatus.INCOMPLETE, FitStatus.UNSETTLED)

@@ -15,9 +15,9 @@ from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
 from fedbucket.table_models.regression.attendance import read_attendance
-from fedbucket.table_models.regression.coefficients import Estimates
+from fedbucket.table_models.regression.coefficients import OTHER_UNIT, Estimates
 from fedbucket.table_models.regression.design import Design
-from fedbucket.table_models.regression.estimates import OTHER_UNIT, describe_problem, estimate
+from fedbucket.table_models.regression.estimates import describe_problem, estimate
 from fedbucket.table_models.regression.model import RegressionModel
 from fedbucket.table_models.regression.other_units import find_other_units
 from fedbucket.table_models.regression.output.notes import list_warnings
@@ -170,6 +170,8 @@ class RegressionTableModel(TableModel):
         return find_other_units(self.predictor)
 
     def require_sound_predictions(self) -> None:
+        if self.predictor.status == FitStatus.SEPARATED:
+            raise TaskError("The model cannot predict, because a term has no finite estimate. Merge rare levels.")
         if self._other_units:
             raise TaskError(f"The model cannot predict, because of {self._other_units[0]!r}: {OTHER_UNIT}.")
         if _DRIFTED_NOTICE in self.notices:

@@ -119,8 +119,6 @@ def test_curves_match_kaplan_meier_and_greenwood():
         ({"weight": lambda values: 2 * values["age"] + 1}, 10, "Collinear terms.*: age, weight\\."),
         ({"weight": lambda values: np.full_like(values["age"], 70)}, 10, "Collinear terms.*: weight\\."),
         ({"y": lambda values: (values["age"] > 60).astype(np.int32)}, 10, "Separation.*age"),
-        # Levels are coded from 0, so the code 2 is stage 3.
-        ({"y": lambda values: np.where(values["stage"] == 2, 0, values["y"])}, 10, "Separation.* stage: 3 grow"),
         ({"y": lambda values: np.zeros_like(values["y"])}, 10, "no events"),
         ({}, 2, "not converged after 2"),
     ],

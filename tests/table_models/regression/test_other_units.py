@@ -9,7 +9,7 @@ from fedbucket.learners.results.rounding import NOT_GIVEN
 from fedbucket.local.run import run_federation
 from fedbucket.protocol.errors import RequestError, RunStopped, TaskError
 from fedbucket.protocol.model_file import TableModelFile
-from fedbucket.table_models.regression.estimates import NOT_ADJUSTED, OTHER_UNIT
+from fedbucket.table_models.regression.coefficients import NOT_ADJUSTED, OTHER_UNIT
 from fedbucket.table_models.regression.output.presentation import _list_data
 from fedbucket.table_models.regression.output.term_table import tabulate_coefficients
 from fedbucket.table_models.regression.planning.proposal import RegressionRequest

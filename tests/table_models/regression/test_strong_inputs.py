@@ -45,5 +45,8 @@ def test_more_rounds_never_turn_separation_into_an_estimate(tmp_path, rounds, is
     columns = {"marker": marker, "ward": ward, "ill": ill.astype(int)}
     settings = draft_study(tmp_path, [columns], RegressionRequest(private=False), target="ill").settings
     estimates, terms = fit_draft(settings.model_copy(update={"rounds": rounds}), tmp_path)
-    assert estimates.problem is not None
-    assert not terms
+    if is_complete:
+        assert estimates.problem is not None
+        assert not terms
+    else:
+        assert [name for name, term in terms.items() if term.estimate is None] == ["ward: c"]

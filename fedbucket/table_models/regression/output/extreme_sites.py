@@ -9,9 +9,10 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.table_models.regression.life_table import Z95
 from fedbucket.table_models.regression.model import RegressionModel
-from fedbucket.table_models.regression.status import USABLE, Withheld
+from fedbucket.table_models.regression.status import Withheld
 from fedbucket.wording import format_compact
 
+_WITHOUT_ESTIMATE = (Withheld.NOT_ESTIMABLE, Withheld.INSEPARABLE, Withheld.SEPARATING)
 _QUANTITIES = {"binomial": "odds", "poisson": "rate", None: "hazard"}  # by family
 _EXTREME_RATE_RATIO = 10  # years for months multiply a rate by 12, and months for days by 30
 _EXTREME_ODDS_RATIO = 30  # real sites differ more in their odds
@@ -23,11 +24,11 @@ def warn_of_extreme_sites(model: RegressionModel) -> Iterator[Notice]:
     """Yield a notice for each site whose odds, rate or hazard lies far from that of the median site."""
     table = model.table
     design = model.design
-    if len(design.sites) < 2 or table.family not in _QUANTITIES or model.status not in USABLE:
+    if len(design.sites) < 2 or table.family not in _QUANTITIES or not model.has_estimates:
         return
     contrasts = {design.sites[0]: np.zeros(len(design.terms))}  # each site's effect, as weights of the coefficients
     for term, weights, code in zip(design.terms, np.eye(len(design.terms)), model.withheld, strict=True):
-        if design.is_site_effect(term) and code not in (Withheld.NOT_ESTIMABLE, Withheld.INSEPARABLE):
+        if design.is_site_effect(term) and code not in _WITHOUT_ESTIMATE:
             contrasts[design.sites[term[0].level]] = weights
     fit = model.tensors
     ranked = sorted(contrasts, key=lambda site: contrasts[site] @ fit.coefficients)
