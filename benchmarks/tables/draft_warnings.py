@@ -9,6 +9,7 @@ output lists each warning, and how often another unit would be found.
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 import click
 
 from benchmarks.printing import publish
+from benchmarks.tables.drafting import answering
 from benchmarks.tables.joining import run_rounds
 from benchmarks.tables.quality import read_last_column
 from fedbucket.protocol.errors import FedbucketError
@@ -44,7 +46,7 @@ def draft(files: list[Path], request: ModelRequest, same_units: Sequence[str] = 
     target = None if request.names_outcome else read_last_column(files[0])
     scope = Scope(target, person="", is_private=request.wants_privacy, same_units=same_units)
     with TemporaryDirectory() as scratch:
-        return draft_trial(Path(scratch, "study"), files, request, scope).settings
+        return answering(partial(draft_trial, Path(scratch, "study"), files), request, scope).settings
 
 
 def request_regression(files: list[Path], table: Table, **options: Any) -> RegressionRequest:

@@ -22,12 +22,13 @@ import numpy as np
 
 from benchmarks.printing import publish
 from benchmarks.tables.coverage import Trial, score_estimate, summarise_trials
+from benchmarks.tables.drafting import write_default_study
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.settings.reading import read_federation
-from fedbucket.studies.create.trial import federation_from
 from fedbucket.table_models.additive.evaluation import read_evaluation
 from fedbucket.table_models.additive.model import AdditiveModel
+from fedbucket.table_models.proposals.request import Scope
 from fedbucket.table_models.sums.learner import run_in_memory
 from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
@@ -39,7 +40,7 @@ def propose(table: Path, rows: int, sites: int, epsilon: float) -> FederationSet
     """Return the study that `fedbucket new` proposes, for sites of equal size. An ε of 0 means no privacy."""
     with TemporaryDirectory() as scratch, table.open(newline="") as file:
         target = next(csv.reader(file))[-1]
-        federation_from(Path(scratch, "study"), [table], target, person="", epsilon=epsilon or None)
+        write_default_study(Path(scratch, "study"), [table], Scope(target, person=""), epsilon or None)
         content = json.loads(read_federation(Path(scratch, "study/federation.toml")).to_bytes())
     training_rows = rows * 4 // 5  # a fifth is held out
     content["client"] = [{"id": f"site-{site}", "examples": training_rows // sites} for site in range(sites)]

@@ -16,11 +16,10 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
+from benchmarks.tables.drafting import prepare_answered
 from benchmarks.tables.regression import fit_sites
 from benchmarks.tables.sweep.draws import Draw, draw_analysis, list_tables
 from fedbucket.protocol.errors import FedbucketError
-from fedbucket.studies.propose.preparation import FromFiles, prepare_study
-from fedbucket.studies.propose.study_plan import StudyRequest
 from fedbucket.table_models.proposals.request import Scope
 from fedbucket.table_models.regression.design import Design
 from fedbucket.table_models.regression.planning.proposal import RegressionRequest
@@ -43,10 +42,9 @@ def read_study(draw: Draw, looseness: float) -> tuple[StudyParameters, list[Colu
     """Return the default study and its sites' rows. The agreed upper bound is `looseness` times a tight one."""
     bounds = None if draw.family == "binomial" else (draw.bounds[0], looseness * draw.bounds[1])
     analysis = RegressionRequest(family=draw.family, bounds=bounds, inputs=draw.inputs)
-    request = StudyRequest(analysis=analysis, scope=Scope(target=draw.target))
     with TemporaryDirectory() as scratch:
         files = draw.write_files(Path(scratch))
-        settings = prepare_study(FromFiles(Path(scratch) / "study", files), request).settings
+        settings = prepare_answered(Path(scratch) / "study", files, analysis, Scope(target=draw.target)).settings
         study = study_of(settings)
         splits = {file.stem: read_split(file, study.table, per_person=settings.protects_persons) for file in files}
     return study, [Design(study.table).at_site(split.training, site) for site, split in splits.items()]

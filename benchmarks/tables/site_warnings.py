@@ -14,16 +14,16 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
+from benchmarks.tables.drafting import prepare_answered
 from benchmarks.tables.joining import read_sites, run_rounds
 from benchmarks.tables.quality import read_last_column
 from fedbucket.comparisons.site_calibration import find_miscalibration, warn_of_miscalibration
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.protocol.notices import list_warning_texts
-from fedbucket.studies.propose.preparation import FromFiles, prepare_study
-from fedbucket.studies.propose.study_plan import StudyRequest
 from fedbucket.table_models.additive.evaluation import list_notices, read_evaluation
 from fedbucket.table_models.additive.model import AdditiveModel
 from fedbucket.table_models.additive.site_only import compare_with_site_effects, score_site_effects
+from fedbucket.table_models.proposals.prediction import PredictionRequest
 from fedbucket.table_models.proposals.request import Scope
 from fedbucket.table_models.sums.plans import learner_of
 from fedbucket.tables.checks.fitness import assess
@@ -33,9 +33,9 @@ from fedbucket.tables.rows.columns import Columns, join_columns
 def list_file_warnings(folder: Path) -> dict[str, list[str]]:
     """Return the warnings of `new`, and the findings of each site's check."""
     files = sorted(folder.glob("site-*.csv"))
-    request = StudyRequest(scope=Scope(read_last_column(folder / "test.csv")))
+    scope = Scope(read_last_column(folder / "test.csv"))
     with TemporaryDirectory() as scratch:
-        prepared = prepare_study(FromFiles(Path(scratch, "study"), files), request)
+        prepared = prepare_answered(Path(scratch, "study"), files, PredictionRequest(), scope)
     findings = []
     for file in files:
         fitness = assess(file, learner_of(prepared.settings).study.table, is_private=True)

@@ -104,11 +104,11 @@ def test_sites_can_be_a_dict_of_frames_and_paths(frame):
     frame["patient_id"] = np.arange(900) // 3
     frame[:450].to_csv("north.csv", index=False)
     tables = {"Nord Süd": "north.csv", "東京": frame[450:]}
-    study = fedbucket.new(tables, target="died", inputs=["age"])
+    study = fedbucket.new(tables, target="died", inputs=["age"], person="patient_id")
     assert study.sites == {"Nord Süd": "nord-sud", "東京": "site-2"}
     assert list(study.settings.table.inputs) == ["age"]
     assert study.settings.guarantee.unit == "person"
-    counted = fedbucket.new(tables, model="counts", include=["age >= 60"], privacy=False).run()
+    counted = fedbucket.new(tables, model="counts", include=["age >= 60"], privacy=False, person="").run()
     assert counted.result.estimates.frame().estimate.iloc[-1] == (frame.age >= 60).sum()
 
 
@@ -262,15 +262,16 @@ def test_the_comparison_has_its_gains_and_means_as_numbers(frame):
 
 def test_another_unit_is_refused_with_the_name_of_its_site(frame):
     frame.loc[frame.hospital == "Zürich", "age"] *= 12  # months instead of years
-    with pytest.raises(FedbucketError, match=r"same_units: .* in zurich\."):
+    with pytest.raises(FedbucketError, match=r"(?s) in zurich\..*same_units=\[.age.\]"):
         fedbucket.new(frame, model="glm", inputs=["age"], **EXACT)
 
 
 def test_notices_name_sites_instead_of_temporary_files(frame):
-    frame.loc[frame.hospital == "Zürich", "age"] *= 4  # too little to stop `new`
+    frame.loc[(frame.hospital == "Zürich") & (frame.index % 10 == 0), "age"] = 0  # `new` only warns of this
     frame.loc[frame.hospital == "São Paulo", "treated"] = False
     text = repr(fedbucket.new(frame, model="glm", inputs=["age"], include=["treated = true"], **EXACT))
-    assert "in zurich:" in text
+    assert "repeats 0" in text
+    assert "zurich" in text.partition("repeats 0")[2]
     assert "sao-paulo has no usable row" in text
     assert not re.search(r"\.parquet|client\.toml", text)
 

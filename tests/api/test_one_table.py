@@ -65,7 +65,7 @@ def test_european_file_with_missing_and_tiny_sites(frame):
 def test_random_sites_keep_persons_together(frame):
     frame["patient_id"] = np.arange(900) % 300
     # No warning says that some persons occur at several sites.
-    assert "occur at" not in new(frame, "--sites", "5", "--target", "died")
+    assert "occur at" not in new(frame, "--sites", "5", "--target", "died", "--person", "patient_id")
     sites = read_sites().values()
     assert [len(rows) for rows in sites] == [180] * 5
     assert [rows.patient_id.nunique() for rows in sites] == [60] * 5

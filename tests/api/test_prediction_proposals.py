@@ -36,7 +36,7 @@ def propose(y, columns=None, **options):
     ("y", "options", "link", "never_negative"),
     [
         (COSTS, {}, "log", True),
-        (HEIGHTS * np.tile([1, 4], 300), {}, "log", True),  # one site's values are four times as large as the other's
+        (HEIGHTS * np.tile([1, 4], 300), {"same_units": ["y"]}, "log", True),  # one site's are four times as large
         (HEIGHTS, {}, "identity", True),
         (COSTS - 12, {}, "identity", False),  # many values are negative
         (COSTS - 12, {"link": "log"}, "log", False),
@@ -102,7 +102,7 @@ def test_classes_on_request_warn_of_the_rows_that_are_left_out():
         (["no"] * 100 + ["yes"] * 500, {}, "yes"),  # by convention, "yes" is the event
         (pd.Categorical(["bad"] * 100 + ["good"] * 500, ordered=True), {}, "good"),
         (["bad"] * 100 + ["good"] * 500, {"target": "y=good"}, "good"),
-        (["bad"] * 100 + ["good"] * 500, {"model": "glm"}, "good"),  # only a prediction prefers the rare class
+        (pd.Categorical(["bad"] * 100 + ["good"] * 500, ordered=True), {"model": "glm"}, "good"),
     ],
 )
 def test_the_rare_class_is_the_event_unless_labels_or_options_decide(y, options, event):
@@ -198,19 +198,21 @@ def test_a_calendar_year_as_an_input_gets_a_warning(first, is_warned):
 @pytest.mark.parametrize(
     ("y", "options", "link"),
     [
-        (np.append(COSTS, [-5, -20]), {}, "log"),
+        (np.append(COSTS, [-5, -20]), {}, None),
         (np.append(COSTS, [-5, -20]), {"link": "identity"}, "identity"),
-        (np.append(COSTS, [-5, -0.1 * COSTS.sum()]), {}, "log"),
+        (np.append(COSTS, [-5, -0.1 * COSTS.sum()]), {}, None),
         (np.append(COSTS, [-5, -0.1 * COSTS.sum()]), {"privacy": False}, "identity"),  # an exact total needs no link
         (np.append(COSTS, [-5, -0.3 * COSTS.sum()]), {}, "identity"),
         (np.append(HEIGHTS, [-5, -20]), {}, "identity"),  # the values are not skewed
         (COSTS - 20, {}, "identity"),  # about half of the values are negative
     ],
 )
-def test_an_amount_with_a_few_refunds_gets_the_log_link(y, options, link):
-    table, notices = propose(y, **options)
-    assert table.link == link
-    assert ("negative values count as 0" in notices) == (link == "log")
+def test_an_amount_with_a_few_refunds_needs_a_link(y, options, link):
+    if link is None:
+        with pytest.raises(RequestError, match=r"likelier\): link='log'"):
+            propose(y, **options)
+    else:
+        assert propose(y, **options)[0].link == link
 
 
 @pytest.mark.parametrize(("y", "options"), [(COSTS, {"model": "trees", "privacy": False}), (["a", "b", "c"] * 200, {})])

@@ -2,6 +2,7 @@
 
 import logging
 import re
+import shlex
 import traceback
 from dataclasses import dataclass, field
 
@@ -21,6 +22,7 @@ class Session:
 
     flags: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
+    _last_error: str = ""
 
     def run(self, *arguments: str) -> str | None:
         """Return a command's standard output; None if it failed."""
@@ -33,13 +35,14 @@ class Session:
             self.failures.append(f"crash of {arguments[0]}: {''.join(traceback.format_exception(result.exception))}")
             return None
         _, _, reason = result.output.rpartition("Error:")
+        self._last_error = reason
         self.failures.append(f"refusal of {arguments[0]}: {' '.join(reason.split())[-400:]}")
         return None
 
     def draft(self, *arguments: str) -> bool:
         """Run `new` until it has the options that it demands. Return whether it has written a draft."""
         while self.run("new", *arguments, *self.flags) is None:
-            answers = [flag for flag in _answer(self.failures[-1]) if flag not in self.flags]
+            answers = [flag for flag in _answer(self._last_error) if flag not in self.flags]
             if not answers:
                 return False
             self.failures.pop()
@@ -48,7 +51,6 @@ class Session:
 
 
 def _answer(refusal: str) -> list[str]:
-    """Return the options that say that no person has several rows, or that the sites have the same units."""
-    if "--person: is missing" in refusal:
-        return ["--person="]
-    return [f"--same-unit={name}" for name in re.findall(r"'([^']+)' is typically about", refusal)]
+    """Return the first option that each question of `new` offers."""
+    offers = (re.search(r"(?m)^  .*: (--[a-z-]+ .*)$", question) for question in refusal.split("\n\n"))
+    return ["=".join(shlex.split(offer[1])) for offer in offers if offer]

@@ -45,7 +45,8 @@ class CodeDeclarations:
         by_file = self._sites.read_numbers(target)
         pooled = pool_counts(by_file)
         rare = {value for value, rows in pooled.items() if rows < MIN_PERSONS}
-        if self._task is None and len(pooled) == 3 and len(rare) == 1:  # one row would turn two classes into a number
+        is_stray = len(pooled) == 3 and len(rare) == 1 and pooled.keys() != {0, 1, 2}
+        if is_stray and self._task is None:  # one row would turn two classes into a number
             for index, numbers in enumerate(by_file):
                 self._declare(target, index, rare & numbers.keys(), are_days=False)
 
@@ -75,7 +76,7 @@ class CodeDeclarations:
             share = sum(rows[code] for code in doubtful) / sum(texts.total() for texts in self._sites.values(name))
             evidence = f"{name!r} is {' or '.join(doubtful)} in {percent(max(share, 0.001))} of the rows"
             if others:
-                evidence += f", and otherwise {low:.12g} to {high:.12g}"
+                evidence += f", and otherwise {low:.8g} to {high:.8g}"
             answers = [Answer("missing", "missing", name, tuple(rows)), Answer("real", "missing", name, tuple(certain))]
             if others and not any(_is_likelier_missing(parse_number(code), low, high) for code in doubtful):
                 answers.reverse()

@@ -33,8 +33,11 @@ _INSTITUTION = re.compile(
     r"(?i)school|^sch_?id|class|universit|hospital|clinic|ward|cent(er|re)|site|firm|compan|store|team|country|county|state|city"
     r"|town|region|district|village|surgeon|doctor|physician|provider|nurse|teacher"
 )
+_KIN = re.compile(r"(?i)(child|baby|infant|mother|father|resident|pupil|worker|player)[\W_]*(id|no|nr|code)")
 _PERSONAL = re.compile(r"(?i)sex|gender|male|race|ethnic|black|birth|educ|(^|[\W_])age")
 _MIN_VALUES = 10  # a column with fewer distinct values may well be a category
+_MIN_SERIAL_WIDTH = 6  # characters
+_USUAL_SHARE = 0.9  # of the values; the rest may be placeholders or typing errors
 _ATTRIBUTE_COLUMNS = 50  # attributes are sought among this many leading columns
 _COMPARED_ROWS = 20_000  # about; of larger files, the rows of some identifiers are compared
 _MIN_CHANCE_CHANGES = 8  # by chance, an attribute must be expected to change this often between an identifier's rows
@@ -63,14 +66,14 @@ def _judge(sites: Sites, persons: Persons) -> tuple[str, list[Question]] | None:
     name = persons.column
     texts = max(sites.values(name), key=len)
     are_words = sum(re.search(r"\d", text) is None for text in texts) > len(texts) / 2  # such as school subjects
-    is_named = names_person(name) or BARE_ID.fullmatch(name) is not None
-    has_id_name = is_named or has_identifier_name(name) or ends_in_id(name)
+    is_named = bool(names_person(name) or BARE_ID.fullmatch(name) or _KIN.fullmatch(name))
+    has_id_name = is_named or _has_id_name(name)
     attributes = _find_attributes(sites, persons)
     if attributes and is_named and not are_words and len(texts) >= _MIN_VALUES and name not in sites.variables:
         return name, []
 
     personal = [other for other in attributes if _PERSONAL.search(other)]
-    if are_words and not is_named:  # a product's name has attributes too
+    if not is_named and (are_words or _INSTITUTION.search(name)):  # products and schools have attributes too
         attributes = personal
     elif not has_id_name:  # an amount determines its own logarithm
         attributes = personal or [other for other in attributes if max(map(len, sites.values(other))) <= _MIN_VALUES]
@@ -80,16 +83,16 @@ def _judge(sites: Sites, persons: Persons) -> tuple[str, list[Question]] | None:
     return "", [_ask(persons, f"which {evidence}", is_likely=bool(personal) or (has_id_name and not are_words))]
 
 
-def warn_of_named_identifier(table: Table, sites: Sites) -> Iterator[Notice]:
-    """Warn if a variable's codes look like identifiers."""
-    variables = [name for name in sites.names if name in sites.variables and name != table.outcome]
-    overruled = guess_persons(sites, variables)
-    if overruled and overruled.most_rows > 1 and table.person is None:
+def warn_of_identifier(table: Table, sites: Sites) -> Iterator[Notice]:
+    """Warn if the study has no person, although codes that look like identifiers repeat."""
+    guessed = None if table.person else guess_persons(sites, [name for name in sites.names if name != table.outcome])
+    if guessed and guessed.most_rows > 1:
+        is_used = guessed.column in table.columns
         yield Notice(
             "repeated-identifier",
-            f"{overruled.column!r} looks like an identifier, but you named it as a variable.",
-            "Its frequent values can be published.",
-            "If it identifies persons, name it with --person instead.",
+            f"{guessed.column!r} looks like an identifier, but its rows count as independent.",
+            "Its frequent values can be published." if is_used else "They share no attribute such as sex.",
+            "If it identifies persons, name it with --person.",
         )
 
 
@@ -103,8 +106,9 @@ def _ask(persons: Persons, evidence: str, *, is_likely: bool) -> Question:
 
 def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | None) -> list[Persons]:
     """Return the columns of identifiers that repeat, the likeliest person first."""
-    candidates = [name for name in names if not _INSTITUTION.search(name) and _has_many_whole_values(sites, name)]
-    found = {name for name in candidates if has_identifier_name(name) and not name.lower().endswith("number")}
+    candidates = [name for name in names if _has_many_whole_values(sites, name)]
+    candidates = _select_by_form(sites, candidates)
+    found = {name for name in candidates if _has_id_name(name)}
     if candidates:  # that search reads every column, so it takes one file
         found.update(repeat.column for repeat in find_repeats(_find_largest(sites), None, only=candidates))
     found.update(name for name in names if names_person(name) and _has_several_numbers(sites, name))
@@ -113,9 +117,22 @@ def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | Non
 
     def rank(persons: Persons) -> tuple[bool, bool, int]:
         name = persons.column  # a measurement that is constant for a person can pass for an identifier
-        return not BARE_ID.fullmatch(name), not (has_identifier_name(name) or ends_in_id(name)), persons.count
+        return not BARE_ID.fullmatch(name), not _has_id_name(name), persons.count
 
     return sorted(dict.fromkeys(repeated), key=rank)
+
+
+def _select_by_form(sites: Sites, names: Sequence[str]) -> list[str]:
+    """Return the columns whose name, width or order suits identifiers. By their values alone, too many amounts pass."""
+    block = next(read_raw(_find_largest(sites), names), None) if names else None
+    selected = []
+    for name, cells in block.columns.items() if block else ():
+        texts, indices = cells.distinct()
+        is_grouped = np.count_nonzero(np.diff(indices)) * _USUAL_SHARE < len(texts)
+        is_long = sum(len(text) >= _MIN_SERIAL_WIDTH for text in texts) >= _USUAL_SHARE * len(texts)
+        if is_grouped or is_long or _has_id_name(name):
+            selected.append(name)
+    return selected
 
 
 def _find_attributes(sites: Sites, persons: Persons) -> list[str]:
@@ -148,6 +165,10 @@ def _read_groups(source: Source, persons: Persons, names: Sequence[str]) -> tupl
     rows = np.hstack(blocks)
     rows = rows[:, rows[0].argsort(kind="stable")]
     return rows[0], rows[1:]
+
+
+def _has_id_name(name: str) -> bool:
+    return has_identifier_name(name) or ends_in_id(name) or name.lower().endswith(("_no", " no", "_num"))
 
 
 def _has_many_whole_values(sites: Sites, name: str) -> bool:

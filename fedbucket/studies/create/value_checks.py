@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fedbucket.protocol.settings import Category, Numeric, Table
-from fedbucket.table_models.proposals.request import ModelRequest, Scope
+from fedbucket.table_models.proposals.request import Scope
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.coding_doubts import describe_placeholders
 from fedbucket.tables.checks.typical_sizes import (
@@ -50,13 +50,13 @@ def ask_about_units(table: Table, sites: Sites, checked: Mapping[str, Checked]) 
             hint = f". {PERCENT_HINT}" if any(map(may_be_fraction, differing.values())) else ""
             evidence = f"is typically about {', but '.join(sizes)}{hint}"
         elif name in sites.names and not (is_exposure or is_counted_outcome or is_count):  # these grow with a site
-            evidence = sites.describe_other_range(name)
+            evidence = sites.describe_other_range(name, labels=checked)
         if evidence:
             answers = [Answer("no, so convert the file first"), Answer("yes", "same_units", name)]
             yield Question(name, f"{name!r} {evidence}. Do all sites use the same unit?", answers)
 
 
-def ask_about_event(proposal: SchemaProposal, request: ModelRequest, scope: Scope) -> list[Question]:
+def ask_about_event(proposal: SchemaProposal, scope: Scope) -> list[Question]:
     """Ask which class is the event, if that decides the direction of an effect or of a validation's risks.
 
     A prediction needs no answer, because it gives both classes' probabilities under their names.
@@ -66,7 +66,11 @@ def ask_about_event(proposal: SchemaProposal, request: ModelRequest, scope: Scop
     has_direction = table.model == "glm" or (table.validation is not None and table.validation.model is None)
     if not has_direction or len(table.classes) != 2 or not isinstance(target, Category):
         return []
-    is_given = request.names_outcome or scope.event_level or target.reference
+    is_given = (
+        (table.validation and (table.validation.event or table.validation.time))
+        or scope.event_level
+        or target.reference
+    )
     if is_given or find_event([target.level_labels.get(level, level) for level in table.classes]):
         return []
     rows = dict(zip(table.classes, proposal.class_rows, strict=False))  # a dictionary has no rows

@@ -178,7 +178,7 @@ class TestCodes:
 
     def test_an_unclear_event_of_a_survival_study_is_asked_for(self):
         Path("codebook.csv").write_text("name,type,levels\nt,number,\nx,number,\nstatus,binary,0=A; 1=B\n")
-        assert "which of" in new("--time t --event status --horizon 5", status=1)
+        assert "--event status=1" in new("--time t --event status --horizon 5", status=1)
 
     def test_references_follow_labels(self):
         fields = [

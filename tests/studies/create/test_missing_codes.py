@@ -22,8 +22,8 @@ def simulate():
     return pd.DataFrame(columns | {"ill": (random.logistic(size=ROWS) < 0.2 * (bmi - 27)).astype(int)})
 
 
-def fit_slope(frame, target):
-    options = {"model": "glm", "inputs": ["bmi"], "privacy": False}
+def fit_slope(frame, target, missing=None):
+    options = {"missing": missing, "model": "glm", "inputs": ["bmi"], "privacy": False}
     summary = fedbucket.new(frame, site="site", target=target, **options).run(quiet=True).summary
     return next(term["estimate"] for term in summary["regression"]["coefficients"] if term["term"] == "bmi")
 
@@ -37,7 +37,9 @@ def test_a_code_gives_the_result_of_an_empty_cell(target, column, code):
     coded = simulate()
     is_missing = coded.index % 31 == 0
     coded.loc[is_missing, column] = code
-    assert fit_slope(coded, target) == pytest.approx(fit_slope(coded[~is_missing], target))
+    assert fit_slope(coded, target, None if code == 999 else {column: [code]}) == pytest.approx(
+        fit_slope(coded[~is_missing], target)
+    )
 
 
 @pytest.mark.lengthy
@@ -54,12 +56,17 @@ def test_a_code_is_declared_only_at_its_site_and_is_not_published(tmp_path, opti
 
 
 @pytest.mark.lengthy
-def test_a_placeholder_date_is_declared():
+def test_a_placeholder_date_needs_an_answer_unless_it_has_nines():
     frame = simulate()
     frame["seen"] = (pd.Timestamp("2020-01-01") + pd.to_timedelta(frame.index, "D")).strftime("%Y-%m-%d")
     frame.loc[:29, "seen"] = "1900-01-01"
-    notices = fedbucket.new(frame, site="site", target="ill").notices
-    assert "These codes count as missing values: 1900-01-01 in 'seen'." in [notice.sentence for notice in notices]
+    with pytest.raises(fedbucket.FedbucketError, match="'seen' is 1900-01-01"):
+        fedbucket.new(frame, site="site", target="ill")
+    study = fedbucket.new(frame, site="site", target="ill", model="mlp", missing={"seen": "1900-01-01"})
+    assert study.settings.table.columns["seen"].range[0].year == 2020
+
+    notices = fedbucket.new(frame.replace("1900-01-01", "9999-12-31"), site="site", target="ill").notices
+    assert "These codes count as missing values: 9999-12-31 in 'seen'." in [notice.sentence for notice in notices]
 
 
 @pytest.mark.lengthy

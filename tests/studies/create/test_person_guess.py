@@ -7,6 +7,7 @@ import pytest
 import fedbucket
 from fedbucket.tables.checks.repeats import find_repeats
 from fedbucket.tables.schema.code_systems import names_code_system
+from fedbucket.tables.schema.questions import OpenQuestions
 from tests.support.federations.connected import run_successfully
 from tests.support.studies.member_folders import run, text
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 
 def simulate(name, codes=40, rows=1200):
     """Return rows with a unique `id`, and a column of equally frequent codes such as J1007."""
-    random = np.random.default_rng(0)
+    random = np.random.default_rng(1)
     values = [f"J{1000 + 7 * (row % codes)}" for row in random.permutation(rows)]
     columns = {"id": range(rows), name: values, "age": random.integers(20, 90, rows)}
     return pd.DataFrame(columns | {"died": random.integers(0, 2, rows)})
@@ -23,6 +24,15 @@ def simulate(name, codes=40, rows=1200):
 
 def propose(frame, **options):
     return fedbucket.new({"north": frame[:600], "south": frame[600:]}, **{"target": "died", **options})
+
+
+def ask_person(draft, *arguments, **options):
+    """Return the column about which a draft asks."""
+    with pytest.raises(OpenQuestions) as stop:
+        draft(*arguments, **options)
+    (question,) = stop.value.questions
+    assert {answer.value for answer in question.answers} == {question.column, ""}
+    return question.column
 
 
 def read_notices(study, name):
@@ -51,22 +61,17 @@ def test_known_codes_are_levels(name):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(
-    ("options", "remedy"), [({}, "categories=['study_code']"), ({"model": "glm"}, "references="), ({"person": ""}, "")]
-)
-def test_other_codes_are_never_levels_by_default(options, remedy):
+@pytest.mark.parametrize("options", [{}, {"model": "glm"}, {"person": ""}], ids=str)
+def test_other_codes_are_never_levels_by_default(options):
     study = propose(simulate("study_code"), **options)
     assert "J1007" not in study.settings.to_bytes().decode()
-    assert study.settings.table.person == (None if "person" in options else "study_code")
-    warning = read_notices(study, "15 rows per value")
-    assert bool(warning) == bool(remedy)
-    assert remedy in warning
+    assert study.settings.table.person is None  # its rows share no attribute
+    assert bool(read_notices(study, "count as independent")) == ("person" not in options)
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("codes", "options"), [(400, {}), (40, {"person": "study_code"})])
-def test_a_plausible_or_named_person_gets_no_warning(codes, options):
-    study = propose(simulate("study_code", codes), **options)
+def test_a_named_person_gets_no_warning():
+    study = propose(simulate("study_code"), person="study_code")
     assert study.settings.table.person == "study_code"
     assert not read_notices(study, "study_code")
 
@@ -102,7 +107,8 @@ def test_random_sites_share_the_codes(tmp_path):
 @pytest.mark.lengthy
 def test_the_real_person_is_found_beside_named_codes():
     frame = simulate("drug").assign(study_code=[f"P-{row // 2:05}" for row in range(1200)])
-    assert propose(frame, categories=["drug"]).settings.table.person == "study_code"
+    frame["sex"] = np.random.default_rng(0).choice(["f", "m"], 600).repeat(2)
+    assert ask_person(propose, frame, categories=["drug"]) == "study_code"
 
 
 @pytest.mark.lengthy
@@ -117,12 +123,12 @@ def test_codes_beside_the_person_get_a_hint(name, codes, has_hint):
 
 @pytest.mark.lengthy
 def test_an_estimator_still_finds_the_person():
-    frame = simulate("study_code", codes=400)
-    estimator = fedbucket.FederatedClassifier(n_sites=2, privacy=False).fit(frame[["study_code", "age"]], frame.died)
-    assert estimator.model_.table.person == "study_code"
+    frame = simulate_panel("patient_id")
+    estimator = fedbucket.FederatedClassifier(n_sites=2, privacy=False).fit(frame.drop(columns="died"), frame.died)
+    assert estimator.model_.table.person == "patient_id"
 
 
-def simulate_visits(name, persons_per_site, visits):
+def simulate_visits(name, persons_per_site, visits, has_sex=True):
     """Return three sites whose persons have `visits` rows each. No site has enough persons for `new` to guess them."""
     random = np.random.default_rng(0)
     rows = persons_per_site * visits
@@ -130,6 +136,8 @@ def simulate_visits(name, persons_per_site, visits):
     for number, site in enumerate(["north", "south", "west"]):
         identifiers = 4001 + 100 * number + np.arange(rows) // visits
         columns = {name: identifiers, "age": random.normal(60, 9, rows).round(1), "died": random.integers(0, 2, rows)}
+        if has_sex:
+            columns["sex"] = random.choice(["f", "m"], persons_per_site).repeat(visits)
         sites[site] = pd.DataFrame(columns)
     return sites
 
@@ -161,7 +169,11 @@ def test_random_sites_keep_a_persons_rows_together(tmp_path, name, is_shuffled):
     frame = simulate_panel(name)
     frame = frame.sample(frac=1, random_state=0) if is_shuffled else frame
     frame.to_csv(tmp_path / "rows.csv", index=False)
-    run_successfully("new", tmp_path / "study", "--from", tmp_path / "rows.csv", "--sites", 12, "--target", "died")
+    command = ["new", tmp_path / "study", "--from", tmp_path / "rows.csv", "--sites", 12, "--target", "died"]
+    if name == "mom":
+        assert "--person mom" in text(run(*command))
+        command += ["--person", name]
+    run_successfully(*command)
     assert f'person = "{name}"' in (tmp_path / "study/federation.toml").read_text()
     sites = [pd.read_csv(file) for file in (tmp_path / "study").glob("*/site-*.csv")]
     assert sum(site[name].nunique() for site in sites) == 200
@@ -169,11 +181,11 @@ def test_random_sites_keep_a_persons_rows_together(tmp_path, name, is_shuffled):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("name", "first_digits"), [("pupil", 9), ("ref", 9), ("ref", 8)])
-def test_long_numbers_of_one_width_are_persons_in_any_order(name, first_digits):
+def test_long_numbers_of_one_width_are_asked_about_in_any_order(name, first_digits):
     frame = simulate_panel(name).sample(frac=1, random_state=0)
     frame[name] = 200_000_011 + 1_000_003 * frame[name]
     frame.loc[0, name] %= 10**first_digits  # a typing error can drop a digit
-    assert fedbucket.new(frame, sites=3, target="died").settings.table.person == name
+    assert ask_person(fedbucket.new, frame, sites=3, target="died") == name
 
 
 @pytest.mark.lengthy
@@ -190,8 +202,8 @@ def test_a_footnote_does_not_hide_the_person(tmp_path, form):
     frame["loanid"] = frame.loanid.map(form.format)
     frame.to_csv(tmp_path / "south.csv", index=False)
     (tmp_path / "north.csv").write_text(frame.to_csv(index=False) + "Source: finance department,,,\n")
-    study = fedbucket.new({site: tmp_path / f"{site}.csv" for site in ("north", "south")}, target="died")
-    assert study.settings.table.person == "loanid"
+    files = {site: tmp_path / f"{site}.csv" for site in ("north", "south")}
+    assert ask_person(fedbucket.new, files, target="died") == "loanid"
 
 
 @pytest.mark.lengthy
@@ -216,8 +228,8 @@ def test_a_measurement_is_no_person_whatever_its_name(name):
     ids=str,
 )
 def test_a_doubtful_identifier_that_repeats_needs_a_decision(name, persons_per_site, visits, options):
-    sites = simulate_visits(name, persons_per_site, visits)
-    with pytest.raises(fedbucket.FedbucketError, match=f"person.*'{name}'.* up to {visits} rows per value"):
+    sites = simulate_visits(name, persons_per_site, visits, has_sex=name == "Pig" or visits == 5)
+    with pytest.raises(OpenQuestions, match=f"'{name}'.* up to {visits} rows per value"):
         fedbucket.new(sites, target="died", **options)
     assert fedbucket.new(sites, target="died", person="", **options).settings.table.person is None
 
@@ -238,8 +250,11 @@ def test_a_review_takes_no_known_codes_for_persons(tmp_path, name, repeats):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("options", [{}, {"model": "mlp"}, {"model": "statistics", "target": None}], ids=str)
-def test_a_list_of_inputs_does_not_overrule_a_persons_name(options):
-    study = propose(simulate("patient_id").assign(ward=[1, 2] * 600), inputs=["patient_id", "age", "ward"], **options)
+def test_a_person_among_the_inputs_needs_a_decision(options):
+    frame = simulate("patient_id").assign(ward=[1, 2] * 600)
+    options |= {"inputs": ["patient_id", "age", "ward"]}
+    assert ask_person(propose, frame, **options) == "patient_id"
+    study = propose(frame, person="patient_id", **options)
     assert study.settings.table.person == "patient_id"
     assert "J1007" not in study.settings.to_bytes().decode()
 
@@ -248,7 +263,7 @@ def test_a_list_of_inputs_does_not_overrule_a_persons_name(options):
 @pytest.mark.parametrize("term", ["patient_id", "log(patient_id)"])
 def test_a_regression_refuses_a_person_as_its_input(term):
     with pytest.raises(fedbucket.FedbucketError, match="identifies a person"):
-        propose(simulate("patient_id"), model="glm", inputs=[term, "age"])
+        propose(simulate("patient_id"), model="glm", inputs=[term, "age"], person="patient_id")
 
 
 def test_a_dictionary_refuses_a_person_as_an_input(tmp_path):

@@ -50,13 +50,13 @@ def test_a_draft_from_a_dictionary_names_only_its_columns_and_a_few_identifiers(
 
 def test_a_draft_from_a_wide_file_keeps_its_person(parties):
     write_wide_table(parties.root / "parent/rows.csv")
-    parties.run("parent", "new risk --from rows.csv --target died --input age")
+    parties.run("parent", "new risk --from rows.csv --target died --input age --person mrn")
     draft = parties.root / "parent/risk/federation.toml"
     assert read_federation(draft).table.person == "mrn"
     assert "item_" not in draft.read_text()
 
 
-@pytest.mark.parametrize("source", ["--dictionary codebook.csv --person mrn", "--from rows.csv"])
+@pytest.mark.parametrize("source", ["--dictionary codebook.csv --person mrn", "--from rows.csv --person mrn"])
 def test_a_regression_takes_its_terms_from_more_columns_than_a_study_may_have(parties, source):
     items = [f"item_{number}" for number in range(MAX_COLUMNS + 50)]
     codebook = [["name", "type"], ["mrn", "identifier"], ["died", "yes/no"], ["age", "number"]]

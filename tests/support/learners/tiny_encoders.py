@@ -61,6 +61,7 @@ def write_notes(path, count, seed=0):
     """Write a table with two notes per patient. Some notes contain line breaks, and one note is very long."""
     generator = np.random.default_rng(seed)
     lines = ["patient_id,age,note,urgent"]
+    ages = []
     for row in range(count):
         urgent = generator.choice(list(WORDS))
         note = " ".join(generator.choice(WORDS[urgent], 6))
@@ -68,7 +69,8 @@ def write_notes(path, count, seed=0):
             note += ",\n"
         if row == 5:
             note += " calm" * 300
-        lines.append(f'P{seed}-{row // 2},{generator.integers(10, 90)},"{note}",{urgent}')
+        ages.append(generator.integers(10, 90))
+        lines.append(f'P{seed}-{row // 2},{ages[row - row % 2]},"{note}",{urgent}')
     path.write_text("\n".join(lines))
     return path
 

@@ -94,7 +94,7 @@ def test_manifest_makes_the_person_the_privacy_unit(encoders, tmp_path):
     manifest = tmp_path / "north.csv"
     manifest.write_text("\n".join(["file,person,colour", *lines]))
     assert POOR_MODEL_WARNING in text(
-        run("new", tmp_path / "skin", "--images", "--encoder", encoders["image"], "--from", manifest)
+        run("new", tmp_path / "skin", "--images", "--encoder", encoders["image"], "--from", manifest, "--person=person")
     )
     settings = read_federation(tmp_path / "skin/federation.toml")
     assert settings.guarantee.unit == "person"

@@ -125,6 +125,5 @@ def test_a_size_needs_twenty_persons_with_a_value(tmp_path, others, persons, siz
     person = row // 20
     cost = np.where(person < persons, 90 + row % 20, others)
     columns = {"patient_id": [f"P{number:03}" for number in person], "cost": cost, "died": row % 2}
-    table = draft_study(tmp_path, [columns]).settings.table
-    assert table.person == "patient_id"
+    table = draft_study(tmp_path, [columns], person="patient_id").settings.table
     assert table.typical_sizes == sizes

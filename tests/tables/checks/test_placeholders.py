@@ -8,7 +8,7 @@ from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.checks.number_profile import NumberProfile
 from fedbucket.tables.formats.sources import Source
-from fedbucket.tables.schema.levels import may_flag_censoring, refuse_censoring_flag
+from fedbucket.tables.schema.levels import may_flag_censoring, require_event
 from tests.support.data.site_tables import draft_study, join_notices
 
 ORDINARY = dict.fromkeys(range(100, 201), 3)
@@ -95,8 +95,9 @@ def test_usual_codes_are_found_in_typical_columns_and_real_extremes_are_not(tmp_
     "name", ["active", "isActive", "living", "no_event", "NOEVENT", "lost_to_followup", "Lost to follow-up", "not_dead"]
 )
 def test_a_name_without_the_event_needs_a_level(name):
-    with pytest.raises(RequestError, match="event's level"):
-        refuse_censoring_flag(name, ["0", "1"])
+    with pytest.raises(RequestError, match="may mark censored rows") as stop:
+        require_event(name, ["0", "1"], labels={})
+    assert stop.value.questions[0].answers[0].value == f"{name}=0"
 
 
 @pytest.mark.parametrize("name", ["inactive", "graft_loss", "event_no", "node", "died"])

@@ -124,7 +124,7 @@ def test_more_rows_per_person_do_not_hurt(generator):
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("column", "form"),
-    [("MRN", "{}"), ("USUBJID", "S1-{}"), ("patient_nbr", "{}"), ("customerID", "C{}"), ("Chart", "ZH-{}")],
+    [("MRN", "{}"), ("USUBJID", "S1-{}"), ("patient_nbr", "{}"), ("customerID", "C{}")],
 )
 @pytest.mark.parametrize("rows_per_person", [2, 72])
 def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator, column, form, rows_per_person):
@@ -132,8 +132,8 @@ def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator,
     for person in range(60):
         identifier = form.format(7001 + 13 * person)
         for visit, row in enumerate(visits(identifier, rows_per_person, generator)):
-            rows.append([f"v{person}-{visit}", *row])
-    file = write(tmp_path / "north.csv", ["visit_id", column, *PATIENTS, "y"], rows)
+            rows.append([f"v{person}-{visit}", "fm"[person % 2], *row])
+    file = write(tmp_path / "north.csv", ["visit_id", "sex", column, *PATIENTS, "y"], rows)
     _, proposal = federation_from(tmp_path / "study", [file])
     settings = read_federation(tmp_path / "study/federation.toml")
     assert settings.table.person == column

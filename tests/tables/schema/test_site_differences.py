@@ -60,14 +60,15 @@ def test_other_codes_are_not_taken_for_yes_and_no(tmp_path):
 
 
 def test_files_of_one_name_are_told_apart_by_their_folders(tmp_path):
-    doubt = propose([write_site(tmp_path / "north"), write_site(tmp_path / "south", scale=88)]).doubtful["dose"]
+    files = [write_site(tmp_path / "north"), write_site(tmp_path / "south", smoker=("never", "ever"))]
+    doubt = propose(files).doubtful["smoker"]
     assert " in north/data.csv" in doubt
     assert " in south/data.csv" in doubt
 
 
 def test_a_warning_distinguishes_relative_paths_with_one_file_name(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    files = [write_site(tmp_path / "a"), write_site(tmp_path / "b", scale=1000)]
-    warning = propose([file.relative_to(tmp_path) for file in files]).doubtful["dose"]
+    files = [write_site(tmp_path / "a"), write_site(tmp_path / "b", smoker=("never", "ever"))]
+    warning = propose([file.relative_to(tmp_path) for file in files]).doubtful["smoker"]
     assert "in a/data.csv" in warning
     assert "in b/data.csv" in warning

@@ -1,10 +1,10 @@
-"""`new` warns of another unit, and not of sites that really differ."""
+"""`new` asks about another unit, and not about sites that really differ."""
 
 import numpy as np
 import pandas as pd
 import pytest
 
-from fedbucket.tables.schema.proposal import propose
+from fedbucket.tables.schema.sites import Sites
 
 # Each site's mean and standard deviation.
 OTHER_UNITS = {
@@ -25,11 +25,10 @@ REAL_DIFFERENCES = {
 
 
 @pytest.mark.parametrize("name", OTHER_UNITS | REAL_DIFFERENCES)
-def test_only_another_unit_gets_a_warning(tmp_path, name):
+def test_only_another_unit_gets_a_question(tmp_path, name):
     generator = np.random.default_rng(0)
     files = []
     for index, (mean, sd) in enumerate((OTHER_UNITS | REAL_DIFFERENCES)[name]):
         files.append(tmp_path / f"{index}.csv")
         pd.DataFrame({"x": generator.normal(mean, sd, 200).round(2), "y": [0, 1] * 100}).to_csv(files[-1], index=False)
-    is_warned = "units differ" in propose(files).doubtful.get("x", "")
-    assert is_warned == (name in OTHER_UNITS)
+    assert bool(Sites(files).describe_other_range("x", map(str, files))) == (name in OTHER_UNITS)

@@ -1,0 +1,295 @@
+"""`new` asks before a guess erases a value, merges or drops rows, or chooses the direction of an effect."""
+
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedbucket
+from fedbucket.protocol.errors import RequestError
+from fedbucket.studies.create import person_doubts
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.rows.columns import read_split
+from fedbucket.tables.schema.questions import OpenQuestions
+from tests.support.studies.member_folders import run, text
+
+pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
+
+ROWS = 300
+ROW = np.arange(ROWS)
+DAYS = np.where(ROW % 4 == 0, 90, 1 + ROW % 13)
+GLM = {"model": "glm", "privacy": False}
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def choose(values, rows=ROWS, seed=1, **options):
+    return np.random.default_rng(seed).choice(values, rows, **options)
+
+
+def write_sites(**columns):
+    frame = pd.DataFrame({"bmi": choose(np.arange(180, 400) / 10, seed=2), "died": choose([0, 1], seed=3)} | columns)
+    frame[: ROWS // 2].to_csv("north.csv", index=False)
+    frame[ROWS // 2 :].to_csv("south.csv", index=False)
+
+
+def draft(**options):
+    return fedbucket.new({"north": "north.csv", "south": "south.csv"}, **{"target": "died"} | options).settings.table
+
+
+def ask(**options):
+    """Return the options that each question offers, the likelier one first."""
+    with pytest.raises(OpenQuestions) as stop:
+        draft(**options)
+    return [[answer.as_flag() for answer in question.answers if answer.field] for question in stop.value.questions]
+
+
+def new(*options, **arguments):
+    return run("new", "study", "--from", "north.csv", "south.csv", *options, **arguments)
+
+
+def weigh_in_pounds():
+    return (choose(np.arange(60, 95)) * np.where(ROW < ROWS // 2, 1, 2.2)).round()
+
+
+class TestAsking:
+    def test_one_stop_lists_every_question_and_writes_nothing(self):
+        write_sites(patient_id=ROW // 3, days=DAYS, weight=weigh_in_pounds(), died=choose([1, 2], p=[0.3, 0.7]))
+        result = new("--target", "died", "--model", "glm", "--no-privacy")
+        assert result.exit_code == 1
+        for flag in (
+            "--person patient_id",
+            "--person ''",
+            "--missing days=90",
+            "--same-unit weight",
+            "--target died=2",
+        ):
+            assert flag in result.output
+        assert not Path("study").exists()
+
+    def test_python_names_its_own_arguments(self):
+        write_sites(days=DAYS)
+        with pytest.raises(fedbucket.FedbucketError, match=r"real \(likelier\): missing=\{'days': \[\]\}"):
+            draft()
+
+    @pytest.mark.parametrize("mistake", [{"target": "dead"}, {"inputs": ["height"]}, {"include": ["height > 1"]}])
+    def test_a_real_error_comes_first(self, mistake):
+        write_sites(patient_id=ROW // 3, days=DAYS)
+        with pytest.raises(fedbucket.FedbucketError, match=r"dead|height") as error:
+            draft(**mistake)
+        assert not isinstance(error.value, OpenQuestions)
+
+    def test_a_terminal_prompts(self, monkeypatch):
+        monkeypatch.setattr("fedbucket.ui.cli.study.new_questions.is_interactive", lambda: True)
+        write_sites(days=DAYS, time=1 + ROW % 50, died=choose([1, 2]))
+        result = new("--time", "time", "--event", "died", "--no-privacy", input="2\n2\n")
+        assert "'days' is 90 in 25.0" in result.output
+        table = tomllib.loads(Path("study/federation.toml").read_text())["table"]
+        assert table["survival"]["event"] == "1"
+        assert table["columns"]["days"]["missing_codes"] == ["90"]
+
+    def test_another_unit_ends_the_prompt(self, monkeypatch):
+        monkeypatch.setattr("fedbucket.ui.cli.study.new_questions.is_interactive", lambda: True)
+        write_sites(weight=weigh_in_pounds())
+        assert "convert 'weight'" in text(new("--target", "died", input="\n"))
+        assert not Path("study").exists()
+
+    @pytest.mark.lengthy
+    def test_an_estimator_takes_the_answer_in_its_options(self):
+        inputs = pd.DataFrame({"days": DAYS})
+        estimator = fedbucket.FederatedClassifier(privacy=False, n_sites=2, model="glm")
+        with pytest.raises(ValueError, match=r"(?s)missing=\{'days': \[\]\}.*options"):
+            estimator.fit(inputs, choose([1, 2]))
+        estimator.set_params(options={"missing": {"days": []}}).fit(inputs, choose([1, 2]))
+        assert estimator.model_.estimates.rows == ROWS
+        assert estimator.model_.table.positive_class == "2"
+
+
+class TestMissingCodes:
+    @pytest.mark.parametrize(
+        ("values", "flags"),
+        [
+            (DAYS, ["--missing x=", "--missing x=90"]),
+            (choose([-1, 0, 0, 0, 1, 2, 3]), ["--missing x=", "--missing x=-1"]),
+            (np.where(ROW % 20, 20 + ROW % 17, 99), ["--missing x=99", "--missing x="]),
+            (np.select([ROW < 9, ROW < 18], [999, -9], 20 + ROW % 17), ["--missing x=-9,999", "--missing x=999"]),
+            (np.where(ROW % 10, 500 + 6 * choose(np.arange(200)), 999), ["--missing x=999", "--missing x="]),
+        ],
+        ids=["censored", "change", "two nines", "beside nines", "nines inside"],
+    )
+    def test_a_doubtful_code_is_asked_about(self, values, flags):
+        write_sites(x=values)
+        assert ask() == [flags]
+
+    def test_an_unused_column_is_not_asked_about(self):
+        write_sites(days=DAYS)
+        assert "days" not in draft(inputs=["bmi"]).columns
+
+    @pytest.mark.parametrize(("codes", "kept"), [([], ROWS // 2), ([999], ROWS // 2 - 15)])
+    def test_an_option_overrules_even_a_run_of_nines(self, codes, kept):
+        write_sites(x=np.where(ROW % 10, 20 + ROW % 17, 999))
+        assert new("--target", "died", "--model", "glm", "--missing", f"X={','.join(map(str, codes))}").exit_code == 0
+        table = draft(missing={"x": codes}, **GLM)
+        assert np.isfinite(read_split(Path("north.csv"), table).training.values["x"]).sum() == kept
+        client = tomllib.loads(Path("study/clients/north.toml").read_text())
+        assert client["file"]["columns"]["x"]["missing"] == list(map(str, codes))
+
+    def test_a_member_reads_the_codes_from_the_study(self):
+        write_sites(x=np.where(ROW % 10, 20 + ROW % 17, -9.5), ward=choose(["a", "b", "unknown"]))
+        table = draft(missing={"x": [-9.5, 88], "ward": "unknown"}, **GLM)
+        assert table.columns["ward"].levels == ("a", "b")
+        Path("member.csv").write_text("bmi;died;x;ward\n20,5;1;88;a\n20,5;1;-9,5;a\n20,5;0;21,5;b\n")
+        values = read_split(Path("member.csv"), table).training.values["x"]
+        assert values[np.isfinite(values)].tolist() == [21.5]
+
+    def test_real_values_get_no_warning_later(self):
+        write_sites(days=DAYS)
+        assert "90" not in new("--target", "died", "--missing", "days=").output
+        assert "missing value" not in text(run("check", "study/federation.toml", "study/clients/north.toml"))
+        assert "missing value" in " ".join(assess(Path("north.csv"), draft(missing={"days": []})).notes)
+
+    @pytest.mark.parametrize(
+        ("options", "problem"),
+        [
+            (["days=90", "days="], "expected one list for 'days'"),
+            (["days=90", "DAYS=9"], "expected one list for 'days'"),
+            (["days"], "expected COLUMN=CODES"),
+            (["nights=9"], "got 'nights'"),
+            (["days=", "bmi=0"], "identifies persons"),
+        ],
+    )
+    def test_a_mistaken_option_is_an_error(self, options, problem):
+        write_sites(days=DAYS)
+        result = new("--target", "died", "--person", "bmi", *(f"--missing={option}" for option in options))
+        assert result.exit_code != 0
+        assert problem in text(result)
+
+    @pytest.mark.parametrize("missing", [["days=90"], {"days": None}, {"days": [[90]]}], ids=str)
+    def test_python_refuses_another_form(self, missing):
+        write_sites(days=DAYS)
+        with pytest.raises(RequestError, match="missing: expected"):
+            draft(missing=missing)
+
+    def test_a_dictionary_takes_codes_and_asks_for_the_event(self):
+        Path("codebook.csv").write_text("name,type,levels\nage,number,\nstroke,category,1=A; 2=B; 3=C\n")
+        options = {"dictionary": "codebook.csv", "missing": {"stroke": [3], "age": [-9]}, **GLM}
+        with pytest.raises(OpenQuestions, match="target='stroke=1'"):
+            fedbucket.new(target="stroke", **options)
+        table = fedbucket.new(target="stroke=1", **options).settings.table
+        assert table.classes == ("2", "1")
+        assert table.columns["age"].missing_codes == ("-9",)
+
+
+class TestPersons:
+    SEX = choose(["f", "m"], ROWS // 3).repeat(3)
+
+    @pytest.mark.parametrize("name", ["patient_id", "id", "child_id"])
+    def test_a_named_person_needs_an_attribute(self, name):
+        write_sites(**{name: ROW // 3, "sex": self.SEX})
+        assert draft().person == name
+        write_sites(**{name: ROW // 3, "sex": choose(["f", "m"])})
+        assert ask() == [[f"--person {name}", "--person ''"]]
+
+    @pytest.mark.parametrize("name", ["surgeon_id", "hospital_no", "clinic_number", "reward_id", "mom"])
+    def test_another_column_is_asked_about_only_with_an_attribute(self, name):
+        write_sites(**{name: ROW // 3, "sex": self.SEX})
+        assert ask() == [[f"--person {name}", "--person ''"]]
+        write_sites(**{name: ROW // 3, "sex": choose(["f", "m"])})
+        assert draft().person is None
+
+    def test_a_schools_attribute_is_no_evidence(self):
+        write_sites(school_id=ROW // 3, is_private=self.SEX == "f")
+        assert draft().person is None
+
+    def test_a_school_subject_is_not_taken_for_the_person(self):
+        subjects = [first + second for first in "ABCDEFGHIJ" for second in "ABCDEFGHIJ"]
+        write_sites(subject=np.repeat(subjects, 3), is_science=self.SEX == "f")
+        assert ask() == [["--person ''", "--person subject"]]
+
+    def test_a_large_file_is_judged_by_whole_persons(self, monkeypatch):
+        monkeypatch.setattr(person_doubts, "_COMPARED_ROWS", 100)
+        order = np.argsort(np.tile([0, 1, 2], ROWS // 3) + 3 * (ROW >= ROWS // 2), kind="stable")  # by visit
+        write_sites(patient_id=(ROW // 3)[order], sex=self.SEX[order])
+        assert draft().person == "patient_id"
+
+
+class TestTargets:
+    NIGHTS = np.minimum(np.random.default_rng(0).geometric(0.5, ROWS), 8)
+
+    @pytest.mark.parametrize("options", [{}, GLM], ids=str)
+    def test_a_number_that_would_lose_rows_as_classes_stays_a_number(self, options):
+        write_sites(nights=self.NIGHTS)
+        assert draft(target="nights", **options).task == "regression"
+
+    @pytest.mark.parametrize("options", [{"task": "classification"}, {"model": "logistic"}], ids=str)
+    def test_an_option_keeps_the_classes(self, options):
+        write_sites(nights=self.NIGHTS)
+        assert draft(target="nights", **options).classes[:2] == ("1", "2")
+
+    def test_one_stray_row_does_not_turn_two_classes_into_a_number(self):
+        write_sites(died=np.where(ROW == 7, 9, ROW % 2))
+        assert ask() == [["--missing died=9", "--missing died="]]
+        assert draft(missing={"died": 9}).classes == ("0", "1")
+
+    @pytest.mark.parametrize("options", [GLM, {"validate_column": "risk"}], ids=str)
+    def test_the_event_of_an_effect_is_asked_for(self, options):
+        write_sites(risk=choose(np.arange(1, 99) / 100, seed=4), died=choose([1, 2], p=[0.2, 0.8]))
+        assert ask(**options) == [["--target died=1", "--target died=2"]]
+        assert draft(target="died=1", **options).positive_class == "1"
+
+    def test_a_prediction_needs_no_event(self):
+        write_sites(died=choose([1, 2], p=[0.2, 0.8]))
+        assert draft().positive_class == "1"
+
+    def test_negative_amounts_count_as_zero_only_on_request(self):
+        write_sites(cost=np.where(ROW % 50, np.random.default_rng(0).lognormal(5, 1, ROWS), -0.37 * ROW).round(2))
+        assert ask(target="cost") == [["--link log", "--link identity"]]
+        assert draft(target="cost", link="identity").link == "identity"
+
+
+class TestInputs:
+    @pytest.mark.parametrize(("name", "inputs"), [("dose", ["dose", "bmi"]), ("week", None)])
+    def test_a_sequence_is_no_row_number_if_it_is_named_or_a_time(self, name, inputs):
+        write_sites(**{name: 1 + ROW % (ROWS // 2), "line": ROW})
+        assert set(draft(inputs=inputs, **GLM).features) == {name, "bmi"}
+
+    @pytest.mark.parametrize("levels", [("no", "yes"), ("N", "Y"), ("false", "true")])
+    def test_a_rare_yes_is_kept(self, levels):
+        write_sites(dialysis=np.where(ROW % 60, *levels))
+        assert draft(**GLM).columns["dialysis"].levels == levels
+
+    def test_another_rare_word_is_not_published(self):
+        write_sites(disease=np.where(ROW % 60, "no", "Fabry"))
+        assert "disease" not in draft(**GLM).columns
+
+    def test_ranges_that_lie_apart_need_a_confirmation(self):
+        write_sites(weight=weigh_in_pounds())
+        assert ask() == [["--same-unit weight"]]
+        assert draft(same_units=["weight"]).columns["weight"].same_unit
+
+    def test_counts_and_exposures_may_lie_apart(self):
+        write_sites(falls=weigh_in_pounds(), years=weigh_in_pounds() / 7, n_beds=weigh_in_pounds() + 1)
+        assert draft(target="falls", exposure="years", **GLM).family == "poisson"
+
+    def test_a_group_that_is_named_once_gets_that_reason(self):
+        write_sites(ward=np.where(ROW % 50, "", choose(["a", "b", "c"])))
+        with pytest.raises(RequestError, match="only in its first row"):
+            draft(inputs=["ward"], **GLM)
+        with pytest.raises(RequestError, match="only in its first row"):
+            fedbucket.new("north.csv", site="ward", target="died")
+
+    @pytest.mark.parametrize("south_labels", ["", "Index,Verstorben\n"])
+    def test_a_row_of_labels_is_named(self, south_labels):
+        write_sites()
+        for file, labels in {
+            Path("north.csv"): "Body mass,Died in hospital\n",
+            Path("south.csv"): south_labels,
+        }.items():
+            file.write_text(labels + file.read_text())
+        with pytest.raises(fedbucket.FedbucketError, match=r"north\.csv: .* a row of labels"):
+            draft()
