@@ -66,12 +66,9 @@ def ask_about_event(proposal: SchemaProposal, scope: Scope) -> list[Question]:
     has_direction = table.model == "glm" or (table.validation is not None and table.validation.model is None)
     if not has_direction or len(table.classes) != 2 or not isinstance(target, Category):
         return []
-    is_given = (
-        (table.validation and (table.validation.event or table.validation.time))
-        or scope.event_level
-        or target.reference
-    )
-    if is_given or find_event([target.level_labels.get(level, level) for level in table.classes]):
+    has_own_event = table.validation is not None and (table.validation.event or table.validation.time)
+    meanings = [target.level_labels.get(level, level) for level in table.classes]
+    if has_own_event or scope.event_level or target.reference or find_event(meanings):
         return []
     rows = dict(zip(table.classes, proposal.class_rows, strict=False))  # a dictionary has no rows
     notes = {level: count(number, "row") for level, number in rows.items()} or target.level_labels

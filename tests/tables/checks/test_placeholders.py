@@ -56,9 +56,10 @@ def test_five_rows_of_a_sampled_column_are_found(tmp_path, name, code):
         "y": days % 2,
     }
     columns[name][1:6] = code
-    study = draft_study(tmp_path, [columns])
+    with pytest.raises(RequestError, match=f"--missing {name}={code}"):
+        draft_study(tmp_path, [columns])
+    study = draft_study(tmp_path, [columns], missing=[(name, [])])
     remedy = f'`missing = ["{code}"]` in [file.columns.{name}]'
-    assert f"missing values: {code} in {name!r}" in join_notices(study.notices)
 
     def list_doubts(**declared):
         source = Source.of(tmp_path / "site0.csv", FileFormat(columns={name: declared}))
@@ -82,12 +83,14 @@ def test_usual_codes_are_found_in_typical_columns_and_real_extremes_are_not(tmp_
     columns = {name: [*[code] * 6, *values[6:]] for name, (values, code) in coded.items()}
     brackets = [500, 1500, 2500, 3500, 4500, 5500, 6500, 8500, 12_500, 17_500, 30_000]
     columns |= {"income": generator.choice(brackets, rows), "y": generator.integers(0, 2, rows)}
-    study = draft_study(tmp_path, [columns], target="y")
+    with pytest.raises(RequestError) as stop:
+        draft_study(tmp_path, [columns], target="y")
+    study = draft_study(tmp_path, [columns], target="y", missing=[(name, []) for name in ("born", "age", "height")])
     at_site = " ".join(assess(Source.of(tmp_path / "site0.csv", None), study.settings.table).doubts)
-    drafted = join_notices(study.notices)
+    drafted = f"{stop.value} {join_notices(study.notices)}"
     for name, (_, code) in coded.items():
         assert f'missing = ["{code}"]' in at_site
-        assert f"{code} in {name!r}" in drafted
+        assert (f"999 in {name!r}" if code == "999" else f"--missing {name}={code}") in drafted
     assert "30000" not in drafted + at_site
 
 
