@@ -5,7 +5,6 @@ An exact regression has only each input's mean and standard deviation. These ran
 
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 
@@ -18,18 +17,12 @@ from fedbucket.tables.blocks.streaming import stream_rows
 from fedbucket.tables.formats.sources import with_reading
 
 
-class OwnRanges(NamedTuple):
-    """The smallest and the largest value, by column."""
-
-    ends: dict[str, tuple[float, float]]
-
-
-def measure_own_ranges(model: TableModel, client_file: Path) -> OwnRanges:
+def measure_own_ranges(model: TableModel, client_file: Path) -> dict[str, tuple[float, float]]:
     """Return the ranges that a model lacks, from a site's table for that study; none if the table cannot be read."""
     skipped = {*model.known_ranges, model.table.exposure}
     extremes: dict[str, list[float]] = {name: [] for name in model.ranges if name not in skipped}
     if not extremes:
-        return OwnRanges({})
+        return {}
     with suppress(FedbucketError, OSError):
         client = read_client_for(client_file, model.federation)
         with private_scratch(client.scratch) as scratch:
@@ -38,5 +31,5 @@ def measure_own_ranges(model: TableModel, client_file: Path) -> OwnRanges:
                 for name, found in extremes.items():
                     values = rows.values[name][np.isfinite(rows.values[name])]
                     found += [float(values.min()), float(values.max())] if len(values) else []
-        return OwnRanges({name: (min(found), max(found)) for name, found in extremes.items() if len(set(found)) > 1})
-    return OwnRanges({})
+        return {name: (min(found), max(found)) for name, found in extremes.items() if len(set(found)) > 1}
+    return {}

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.prediction.explanation import Explanation
 from fedbucket.learners.prediction.frames import open_as_file
-from fedbucket.learners.prediction.input_check import InputCheck
+from fedbucket.learners.prediction.input_check import InputCheck, UsualShares
 from fedbucket.learners.prediction.table_model import TableModel, check_tensors
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import TableModelFile
@@ -45,6 +45,7 @@ _EFFECT_SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
     "gaussian": "value",
     None: "hazard",
 }
+_HIDDEN_TAIL_SHARE = 0.1  # of the rows, which the noise can leave outside a learned range
 _SOME_SHRUNK = "The privacy noise hides some coefficients, so they are shrunk towards no effect."
 _ALL_SHRUNK = "The privacy noise is large for these rows, so the coefficients are shrunk and have no intervals."
 _SHRUNK_REMEDY = (
@@ -113,6 +114,13 @@ class RegressionTableModel(TableModel):
             elif getattr(column, "plausible", None):
                 ranges.setdefault(name, column.plausible)
         return ranges
+
+    def _list_usual_shares(self) -> UsualShares:
+        learned = read_learned_ranges(self.predictor.state, self.table.unscaled)
+        hidden_tails = {
+            (name, "outside"): _HIDDEN_TAIL_SHARE for name in learned if not self.table.features[name].range
+        }
+        return {**super()._list_usual_shares(), **hidden_tails}
 
     @property
     def estimates(self) -> Estimates:

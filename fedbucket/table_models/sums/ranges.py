@@ -40,6 +40,8 @@ _ROWS_PER_NOISE = 4  # the intended size of a bin, in standard deviations of noi
 _FINE_GRID_ROWS_PER_NOISE = 20  # above this many rows per SD of noise, the first grid has three bins per decade
 _SPARSE_BINS_FACTOR = 2  # about half of a sparse column's cuts can fall among its zeros
 _MIN_NOISE_SD = 1e-6
+_TAIL_SHARE = 0.02  # the rows that a range for scoring leaves out at each end, because noise fills the outer cells
+_TAIL_MARGIN = 0.3  # it is then extended by this share of its width
 _YEARS = (1, 1800, *range(1900, 2101, 10), 9999)  # the first grid of a date column
 
 
@@ -121,7 +123,7 @@ class RangeFinder:
         noise_sds = self._scales * total.noise_sd
         estimates = []
         searches = {}
-        columns = zip(self._read_estimates(state), _RangeState(state).cuts, counts, noise_sds, strict=True)
+        columns = zip(_read_estimates(state), _RangeState(state).cuts, counts, noise_sds, strict=True)
         for name, (previous, padded_cuts, padded_histogram, noise_sd) in zip(self._columns, columns, strict=True):
             cuts = np.unique(padded_cuts)
             # The padding repeats the last cut. Drop the empty bins between its copies, and keep the bin above them.
@@ -183,24 +185,11 @@ class RangeFinder:
     def distributions(self, state: State) -> dict[str, Distribution]:
         """Return the estimate of each column. If no range round was completed, it is uniform on the grid's bins."""
         distributions = {}
-        for (name, column), estimate in zip(self._columns.items(), self._read_estimates(state), strict=True):
+        for (name, column), estimate in zip(self._columns.items(), _read_estimates(state), strict=True):
             grid = self._make_first_grid(column)
             bins = len(grid) - 1
             distributions[name] = estimate or Distribution(grid, np.full(bins, self._rows / bins))
         return distributions
-
-    def _read_estimates(self, state: State) -> list[Distribution | None]:
-        """Return each column's stored estimate without its padding, or None before the first histogram."""
-        stored = _RangeState(state)
-        estimates: list[Distribution | None] = []
-        for edges, mass in zip(stored.edges, stored.mass, strict=True):
-            cells = np.count_nonzero(mass)  # every cell has a positive mass, and the padding is 0
-            if cells:
-                edge_count = cells + 1
-                estimates.append(Distribution(edges[:edge_count], mass[:cells]))
-            else:
-                estimates.append(None)
-        return estimates
 
     def _make_first_grid(self, column: Numeric | Date) -> Floats:
         if column.range is not None:
@@ -227,12 +216,21 @@ def read_learned_ranges(state: State, names: Sequence[str]) -> dict[str, tuple[f
     """Return the ranges that the range rounds have found, if any ran. `names` are all columns of the `RangeFinder`."""
     if "ranges.mass" not in state:
         return {}
-    stored = _RangeState(state)
     ranges = {}
-    for name, edges, mass in zip(names, stored.edges.tolist(), stored.mass, strict=True):
-        if mass.any() and not is_hidden(edges[0], edges[-1]):
-            ranges[name] = (edges[0], edges[-1])
+    for name, estimate in zip(names, _read_estimates(state), strict=True):
+        if estimate is not None and not is_hidden(estimate.edges[0], estimate.edges[-1]):
+            low, high = estimate.quantiles(np.array([_TAIL_SHARE, 1 - _TAIL_SHARE])).tolist()
+            margin = _TAIL_MARGIN * (high - low)
+            ranges[name] = (max(low - margin, float(estimate.edges[0])), min(high + margin, float(estimate.edges[-1])))
     return ranges
+
+
+def _read_estimates(state: State) -> list[Distribution | None]:
+    """Return each column's stored estimate without its padding, or None before the first histogram."""
+    stored = _RangeState(state)
+    sizes = np.count_nonzero(stored.mass, axis=1)  # every cell has a positive mass, and the padding is 0
+    columns = zip(stored.edges, stored.mass, sizes, strict=True)
+    return [Distribution(edges[: cells + 1], mass[:cells]) if cells else None for edges, mass, cells in columns]
 
 
 @cache

@@ -40,7 +40,7 @@ def _render_choice(ticked_names: list[str]) -> tuple[str, int]:
         error = f"Tick from two to {_MAX_STUDIES} studies."
         status = 422
     unreadable = [details.study for details in studies if details.study.state == "unreadable"]
-    if unreadable and len(rows) < 2:
+    if unreadable and error is None:
         error = f"{unreadable[0].federation} cannot be read, and may have results: {unreadable[0].result}"
-        status = 503
+        status = 503 if len(rows) < 2 else 200
     return render("choose_studies.html", rows=rows, ticked=ticked_names, error=error), status

@@ -8,7 +8,6 @@ from werkzeug.wrappers import Response
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
-from fedbucket.reports.runs.client_buckets import list_saved_models
 from fedbucket.studies.budget.budget_text import describe_typical_studies
 from fedbucket.ui.console.client_health import open_health
 from fedbucket.ui.console.pages import current_party, render, see_page
@@ -34,7 +33,6 @@ def overview() -> str:
         client_state=survey.client_state,
         rows=list_rows(survey.studies, order),
         order=order,
-        saved_models=list_saved_models(current_party().client_file),
         own_tables=table_names,
         describe_typical_studies=describe_typical_studies,
     )

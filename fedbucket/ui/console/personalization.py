@@ -11,13 +11,12 @@ from werkzeug.wrappers import Response
 from fedbucket.files import private_scratch
 from fedbucket.learners.results.personalization import judge_personalization, tabulate_personalization
 from fedbucket.protocol.documents import sha256
-from fedbucket.protocol.errors import StoreError, TaskError
+from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings, read_client
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.ending import warn_of_unfinished_model
-from fedbucket.reports.runs.client_buckets import fall_back_on_saved
 from fedbucket.reports.runs.lookup import model_file
 from fedbucket.studies.evaluate import personalization
 from fedbucket.studies.evaluate.own_study import open_agreed_study
@@ -78,11 +77,7 @@ def locate_own_model(name: str) -> Path:
 
 def warn_of_own_model(settings: FederationSettings, personalized: bytes | None) -> list[Notice]:
     """Return warnings if the study's newest model is unfinished, or is not the basis of a `personalized` file."""
-    party = current_party()
-    try:
-        newest = model_file(party.source, settings.name)
-    except (StoreError, OSError) as error:
-        newest = fall_back_on_saved(party.client_file, settings.name, error).read_bytes()
+    newest = model_file(current_party().source, settings.name)
     if personalized and layout.layout_of(personalized).metadata.get("global_sha256") != sha256(newest):
         return [_OUTDATED]
     return warn_of_unfinished_model(layout.layout_of(newest).metadata, settings)

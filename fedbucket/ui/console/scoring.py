@@ -21,13 +21,13 @@ from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import decimals_for
-from fedbucket.protocol.errors import FedbucketError, NotFound, RequestError, StoreError, TaskError
+from fedbucket.protocol.errors import FedbucketError, NotFound, RequestError, TaskError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import Category, FederationSettings, Numeric, read_client
 from fedbucket.protocol.settings.file_format import FileFormat
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
-from fedbucket.reports.runs.client_buckets import fall_back_on_saved, read_client_for
-from fedbucket.reports.runs.own_ranges import OwnRanges, measure_own_ranges
+from fedbucket.reports.runs.client_buckets import read_client_for
+from fedbucket.reports.runs.own_ranges import measure_own_ranges
 from fedbucket.reports.runs.table_models import find_table_model, read_file_model
 from fedbucket.table_models.use.scoring import write_predictions
 from fedbucket.tables.formats.sources import Source, with_reading
@@ -117,26 +117,16 @@ def _read_suffixes(file_name: str) -> str:
 def _open_model(name: str) -> TableModel:
     """Return a study's global or personalised model at this site."""
     party = current_party()
-    settings = _read_settings(name)
+    settings = read_settings(party.open_study(name), name)
     reason = explain_no_scoring(settings)
     if reason:
         raise TaskError(reason)
     model = _open_own_model(settings) if _wants_own_model() else find_table_model(party.source, name)
     model.require_fitted(name)
     model = model.at_site(read_client(party.client_file).id)  # applies this site's effect, if the model has one
-    own_ranges = party.kept.find(OwnRanges, settings.sha256) or measure_own_ranges(model, party.client_file)
-    if own_ranges.ends:
-        party.kept.put(settings.sha256, own_ranges)
-    return replace(model, own_ranges=own_ranges.ends)
-
-
-def _read_settings(name: str) -> FederationSettings:
-    party = current_party()
-    try:
-        return read_settings(party.open_study(name), name)
-    except (StoreError, OSError) as error:
-        file = fall_back_on_saved(party.client_file, name, error).with_name("federation.json")
-        return FederationSettings.from_bytes(file.read_bytes(), str(file))
+    own_ranges = party.kept.find(dict, settings.sha256) or measure_own_ranges(model, party.client_file)
+    party.kept.put(settings.sha256, own_ranges)  # so that the table is read only once
+    return replace(model, own_ranges=own_ranges)
 
 
 def _wants_own_model() -> bool:
@@ -224,7 +214,7 @@ def _render_case(name: str, model: TableModel, case: dict[str, str], source: Sou
 
 
 def _read_names(name: str) -> Names:
-    return Names(_read_settings(name))
+    return Names(read_settings(current_party().open_study(name), name))
 
 
 def _find_known_ranges(model: TableModel) -> dict[str, tuple[float, float]]:
@@ -310,7 +300,4 @@ def _locate_forms(name: str) -> str:
 
 def _find_scratch() -> str | None:
     """Return the folder for temporary files that a member's client.toml names, if any."""
-    party = current_party()
-    if party.is_member:
-        return read_client(party.client_file).scratch
-    return None
+    return read_client(current_party().client_file).scratch

@@ -22,7 +22,6 @@ from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.reports.render.page import describe_page
 from fedbucket.reports.render.serving import render_recorded
 from fedbucket.reports.runs import export
-from fedbucket.reports.runs.client_buckets import list_saved_models
 from fedbucket.reports.runs.lookup import model_file
 from fedbucket.reports.runs.watch import View, Watch, choose_poll_interval
 from fedbucket.studies.approve.review_notices import warn_of_custom_code
@@ -109,8 +108,7 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
     except NotFound:  # this is a StoreError too, but does not mean that the bucket is unreachable
         raise
     except (StoreError, OSError) as error:  # a member can still withdraw
-        has_model = party.is_member and name in list_saved_models(party.client_file)
-        return render("unreachable.html", name=name, error=str(error), has_model=has_model, **own_part), 503
+        return render("unreachable.html", name=name, error=str(error), **own_part), 503
 
 
 def _describe_decision(decision: str, member: str, status: Status) -> str:

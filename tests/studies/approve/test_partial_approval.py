@@ -9,6 +9,7 @@ import pytest
 from fedbucket.aggregator.diagnostics import inspection
 from fedbucket.aggregator.studies import propose
 from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.deciding import record_withdrawal
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.approved_rounds import count_rounds_for_model
 from fedbucket.protocol.consortium.records import Opening, read_opening
@@ -69,8 +70,10 @@ def test_table_study_ends_uncharged_if_training_is_not_approved():
     assert count_rounds_for_model(settings) == settings.total_rounds - 2  # the last two rounds only evaluate
     approve_partly(consortium, settings, count_rounds_for_model(settings) - 1)
     consortium.settle()
-    assert consortium.ending(settings) == ("declined", 0)
-    assert read_opening(consortium.bucket, settings.name).declined == {"alder": "budget"}
+    assert consortium.ending(settings) == ("unapproved", 0)
+    assert read_opening(consortium.bucket, settings.name).declined == {}
+    shown = status_table(status_of(consortium.bucket, settings.name, None))
+    assert f"approved only up to round {count_rounds_for_model(settings) - 1}" in shown
     assert not any(consortium.charged_rounds(settings).values())
     consortium.assert_clean()
 
@@ -88,3 +91,13 @@ def test_a_parent_can_neither_ignore_nor_hide_the_limit(published_rounds, reason
     consortium.bucket.create(str(keys.Opening(settings.name)), opening.to_bytes())
     with pytest.raises(ConsentRefused, match=reason):
         relay.prepare_study(consortium.member("birch"), settings.name)
+
+
+@pytest.mark.parametrize("reason", ["withdrawn", "expired"])
+def test_an_approval_that_ended_before_it_was_sent_is_no_decline(reason):
+    consortium, settings = table_study()
+    consortium.approve(settings, "alder", **({"expires_at": 1} if reason == "expired" else {}))
+    if reason == "withdrawn":
+        record_withdrawal(consortium.member("alder"), settings.name, "Dr Ash")
+    consortium.settle()
+    assert read_opening(consortium.bucket, settings.name).declined == {"alder": reason}

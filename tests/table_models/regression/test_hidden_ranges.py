@@ -4,10 +4,12 @@ import math
 
 import numpy as np
 import pandas as pd
+import pytest
 
 from benchmarks.tables.regression import fit_sites, total_noise
 from fedbucket.table_models.regression.output.notes import list_warnings
 from fedbucket.table_models.regression.planning.proposal import RegressionRequest, propose_regression
+from fedbucket.table_models.regression.table_model import RegressionTableModel
 from fedbucket.tables.rows.columns import read_split
 from fedbucket.tables.schema.sites import Sites
 
@@ -27,3 +29,10 @@ def test_only_a_hidden_range_is_named_and_left_unchecked(tmp_path):
     assert model.ranges["fees"] == (-math.inf, math.inf)
     assert 70 < model.ranges["age"][1] < 200
     assert any("hides the range of" in str(notice) and "fees" in str(notice) for notice in list_warnings(model))
+    scorer = RegressionTableModel(model, "private", is_fitted=True)
+    assert list(scorer.known_ranges) == ["age"]
+    low, high = scorer.known_ranges["age"]
+    assert 0 <= low < 30
+    assert 70 < high <= 100
+    with pytest.warns(UserWarning, match="'age' is outside the learned range"):
+        scorer.predict_proba(pd.DataFrame({"age": [-5.0], "fees": [0.0]}))

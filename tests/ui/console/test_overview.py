@@ -70,7 +70,7 @@ def test_coordinator_sees_a_lower_bound_of_spending(folders, coordinator):
     spent = read_json("studies", folders.file("alder"))["budget"]["epsilon_spent"]
     assert spent - 0.1 < bound <= spent
     assert "No overall guarantee. grove.exact" in page
-    assert "lower bounds" in page
+    assert "largest total of any member" in page
 
 
 def test_coordinator_sees_heartbeats_and_the_next_step(coordinator):

@@ -12,7 +12,8 @@ from werkzeug.datastructures import FileStorage
 from werkzeug.test import encode_multipart
 
 import fedbucket
-from fedbucket.ui.console import scoring
+from fedbucket.protocol.public import FINAL
+from fedbucket.reports.content.ending import warn_of_unfinished_model
 from fedbucket.ui.console.pages import UPLOAD_LIMIT
 from tests.support.data.tables import table_settings
 from tests.support.studies.member_folders import TABLE, MemberFolders, run
@@ -141,13 +142,11 @@ def test_an_empty_case_is_refused(alder):
     assert "fill in at least one" in text(page)
 
 
-def test_void_rounds_do_not_count_as_training(monkeypatch):
+def test_void_rounds_do_not_count_as_training():
     settings = table_settings(rounds=6)
     # Three void rounds in a row end a study. Here they are the last training round and both evaluation rounds.
-    monkeypatch.setattr(scoring, "require_newest_model", lambda *_: settings.total_rounds)
-    monkeypatch.setattr(scoring, "open_model", lambda *_: None)
-    monkeypatch.setattr(scoring, "final_reason", lambda _: "void")
-    assert "is unfinished and was never evaluated" in scoring._describe_early_end(store=None, settings=settings)
+    (notice,) = warn_of_unfinished_model({"round": str(settings.total_rounds), FINAL: "void"}, settings)
+    assert "is unfinished and was never evaluated" in notice.sentence
 
 
 def test_the_score_pages_say_that_a_study_ended_early(alder, tmp_path):

@@ -291,7 +291,7 @@ def find_median(points: Sequence[CurvePoint]) -> MedianSurvival:
 
 def _format_median(median: MedianSurvival, end: float) -> str:
     if median.time is None:
-        return f"curve ends at {format_compact(end)}"
+        return f"not known: curve ends at {format_compact(end)}"
     decimals = max(decimals_for(median.time, 3), 0)  # three significant digits, but never coarser than whole numbers
     time = format_compact(round(median.time, decimals))
     high = f"over {format_compact(end)}" if median.high is None else format_compact(median.high)

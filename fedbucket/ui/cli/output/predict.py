@@ -168,7 +168,7 @@ def _suggest_remedy(model: TableModel) -> str:
 def _adapt_to_site(model: TableModel, client_file: Path) -> TableModel:
     """Return the model with the site's effect and ranges, and with the site's copy of the encoder if it has one."""
     client = read_client(client_file)
-    model = replace(model.at_site(client.id), own_ranges=measure_own_ranges(model, client_file).ends)
+    model = replace(model.at_site(client.id), own_ranges=measure_own_ranges(model, client_file))
     if model.table.encoder is not None and client.encoder:
         return model.with_encoder(client_file.resolve().parent / client.encoder)
     return model
