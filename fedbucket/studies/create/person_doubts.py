@@ -30,8 +30,8 @@ from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.tables.schema.sites import Sites
 
 _INSTITUTION = re.compile(
-    r"(?i)school|^sch_?id|class|universit|hospital|clinic|ward|cent(er|re)|site|firm|compan|store|team|country|county|state|city"
-    r"|town|region|district|village|surgeon|doctor|physician|provider|nurse|teacher"
+    r"(?i)school|^sch_?id|class|universit|hospital|clinic|ward|cent(er|re)|site|firm|compan|store|team"
+    r"|country|county|state|city|town|region|district|village|surgeon|doctor|physician|provider|nurse|teacher"
 )
 _KIN = re.compile(r"(?i)(child|baby|infant|mother|father|resident|pupil|worker|player)[\W_]*(id|no|nr|code)")
 _PERSONAL = re.compile(r"(?i)sex|gender|male|race|ethnic|black|birth|educ|(^|[\W_])age")
@@ -106,8 +106,7 @@ def _ask(persons: Persons, evidence: str, *, is_likely: bool) -> Question:
 
 def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | None) -> list[Persons]:
     """Return the columns of identifiers that repeat, the likeliest person first."""
-    candidates = [name for name in names if _has_many_whole_values(sites, name)]
-    candidates = _select_by_form(sites, candidates)
+    candidates = _select_by_form(sites, [name for name in names if _has_many_whole_values(sites, name)])
     found = {name for name in candidates if _has_id_name(name)}
     if candidates:  # that search reads every column, so it takes one file
         found.update(repeat.column for repeat in find_repeats(_find_largest(sites), None, only=candidates))

@@ -37,7 +37,7 @@ def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
     target = proposal.table.target
     classes = proposal.table.classes
     if proposal.is_count:
-        sentence = f"{target!r} looks like a count or has rare values, and is predicted as a number."
+        sentence = f"{target!r} is predicted as a number, because classes would lose its rare values."
         yield Notice("proposed-target", sentence, remedy="For classes, pass --task classification.")
     elif scope.task is None and len(classes) > 2 and _are_integers(classes):
         sentence = f"The integers in {target!r} are predicted as {len(classes)} classes."

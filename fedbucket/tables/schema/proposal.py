@@ -39,7 +39,7 @@ from fedbucket.tables.schema.lost_codes import LabelsByColumn
 from fedbucket.tables.schema.persons import Persons, find_persons
 from fedbucket.tables.schema.print_layout import NAMED_ONCE, is_named_once, refuse_label_rows
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.tables.schema.target_shapes import find_rare_class, is_count
+from fedbucket.tables.schema.target_shapes import find_rare_class
 from fedbucket.tables.schema.value_counts import MAX_LEVELS, MIN_PERSONS, ValueCounts, count_values, needs_recount
 from fedbucket.tables.schema.width import MAX_COLUMNS, check_column_count
 from fedbucket.wording import join_first_few
@@ -139,8 +139,7 @@ def propose(
         categories: inputs to treat as categories, even if their values look like numbers, dates or identifiers.
         task: "classification" or "regression"; None lets the target's values decide.
         requested: inputs that the user has named. As categories, they may have any number of levels.
-        is_prediction: whether the study predicts its target. A target of small counts is then numeric, and a rare class
-            among two classes is the event.
+        is_prediction: whether the study predicts its target. A rare class among two classes is then the event.
         keeps_levels: whether a target's value labels such as "Refused" stay classes, for a study that describes them.
 
     Raises:
@@ -156,7 +155,7 @@ def propose(
     counts = count_values(sites, target, person_column, requested)
     require_header_of_names(first_file, counts)  # raises only if the column names look like a row of data
     input_counts = {name: value_counts for name, value_counts in counts.items() if name not in (target, person_column)}
-    target_column, is_count = _propose_target_column(sites, target, counts[target], task, is_prediction=is_prediction)
+    target_column, is_count = _propose_target_column(sites, target, counts[target], task)
     features, ignored = _propose_inputs(sites, input_counts, target, categories, requested)
 
     content = _build_section(model, target, target_column, features, input_counts)
@@ -167,7 +166,7 @@ def propose(
         sites, content, counts, requested, is_prediction=is_prediction, keeps_levels=keeps_levels
     )
 
-    doubtful = _list_doubts(sites, input_counts, content["columns"], target)
+    doubtful = _list_doubts(sites, input_counts, content["columns"])
     ignored = ignored | sites.partial  # `partial` has unusable columns, such as those that a file lacks
     return replace(proposal, ignored=ignored, doubtful=doubtful, persons=persons, is_count=is_count)
 
@@ -259,7 +258,7 @@ def _list_omitted_classes(classes: Sequence[str], counts: ValueCounts) -> Sequen
 
 
 def _propose_target_column(
-    sites: Sites, target: str, counts: ValueCounts, task: str | None, *, is_prediction: bool
+    sites: Sites, target: str, counts: ValueCounts, task: str | None
 ) -> tuple[dict[str, Any], bool]:
     """Return the target's settings, and whether its few integers were taken for numbers instead of classes."""
     first_file = Path(sites.files[0])
@@ -273,7 +272,7 @@ def _propose_target_column(
         return column, False
     are_numbers = not any(math.isnan(cell_to_number(text)) for text in counts.words)
     loses_rows = bool(counts.words.keys() - column["levels"])
-    if (are_numbers and loses_rows) or (is_prediction and is_count(target, counts)):
+    if are_numbers and loses_rows:
         return propose_target(first_file, target, counts, task="regression"), True
     return column, False
 
@@ -383,7 +382,7 @@ def _propose_inputs(
 
 
 def _list_doubts(
-    sites: Sites, counts: Mapping[str, ValueCounts], columns: Mapping[str, dict[str, Any]], target: str
+    sites: Sites, counts: Mapping[str, ValueCounts], columns: Mapping[str, dict[str, Any]]
 ) -> dict[str, str]:
     """Return a warning for each column that may be misread. `counts` has the value counts of the candidate inputs."""
     doubts_by_column = {name: describe_doubt(value_counts) for name, value_counts in counts.items()}
@@ -398,10 +397,6 @@ def _list_doubts(
     for name, column in columns.items():
         doubts = [doubtful[name]] if name in doubtful else []
         doubts += sites.list_doubts(name, column["kind"])
-        is_classified = name == target and column["kind"] == "category"
-        missing_class = sites.describe_missing_class(name) if is_classified else None
-        if missing_class:
-            doubts.append(missing_class)
         if doubts:
             doubtful[name] = "; it also ".join(doubts)
     return doubtful

@@ -1,33 +1,19 @@
 """Choose defaults for a new prediction study from the distribution of its target in the sample files.
 
-Small integers may be a count instead of classes. The rarer of two classes is probably the *event*, whose risk the model
-predicts. An *amount* is a non-negative target such as a cost, and may suit the log link, with which effects multiply.
+The rarer of two classes is probably the *event*, whose risk the model predicts. An *amount* is a non-negative target
+such as a cost, and may suit the log link, with which effects multiply.
 
 The argument `by_site` has each site's number of rows with each value of the target. `counts.words` has the number of
 rows with each value too, but is keyed by the value's text, such as "3".
 """
 
 import math
-import re
 from collections import Counter
 from collections.abc import Sequence
-from itertools import pairwise
 
 import numpy as np
 
-from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.schema.value_counts import ValueCounts
-
-_WORD_START = r"(^|[\W_])"
-_CLASS_WORD = "stage|grade|class|digit|category|type|ecog"
-_CLASS_NAME = re.compile(f"(?i){_WORD_START}({_CLASS_WORD})$")  # such as tumour_stage, but not postage
-_LARGEST_COUNT = 50  # a larger value is probably a code, such as 99 for "unknown", so its column is not a count
-
-# A count has the values 0 to k without a gap. Its *tail* is the values from the most frequent one, the mode, up to k.
-_TAIL_SHARE = 0.04  # at most this share of the rows has the value k
-_MIN_TAIL_VALUES = 3  # the minimum number of values in the tail
-_STRAY_SHARE = 0.01  # at most this share of the rows lies above the first gap in a count's values
-_MAX_PLATEAU = 0.6  # the frequency of k - 1 is at most this fraction of the mode's frequency
 
 _RARE_EVENT = 1 / 3  # of two classes, a class with less than this share of the rows is taken as the event
 _SKEWNESS_THRESHOLD = 1.0  # a greater skewness suggests the log link; an exponential distribution has 2
@@ -39,48 +25,6 @@ _PRIVATE_REFUND_SHARE = 0.15  # with DP, counting refunds as 0 distorts the tota
 _OUTLIER_FACTOR = 50
 _SITE_FACTOR = 1.7  # a larger ratio between two sites' means suggests the log link
 _MIN_SITE_ROWS = 30  # the means of smaller sites are not compared
-
-
-def is_count(name: str, counts: ValueCounts) -> bool:
-    """Return whether a column looks like a count: integers 0 to k, whose frequencies decline after their mode."""
-    rows_by_value = {cell_to_number(text): rows for text, rows in counts.words.items()}
-    if _CLASS_NAME.search(name):
-        return False
-    are_small_integers = all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows_by_value)
-    if not are_small_integers:
-        return False
-    frequencies = []  # of the values 0, 1, 2, …, up to the first gap
-    for value in range(_LARGEST_COUNT + 1):
-        if value not in rows_by_value:
-            break
-        frequencies.append(rows_by_value[value])
-    total = counts.words.total()
-    if sum(frequencies) < (1 - _STRAY_SHARE) * total:
-        return False
-    # A count with excess zeros has a second peak, so also test the frequencies without the zeros.
-    without_zeros = [0, *frequencies[1:]]
-    return _has_declining_tail(frequencies, total) or _has_declining_tail(without_zeros, total)
-
-
-def _has_declining_tail(frequencies: Sequence[int], total: int) -> bool:
-    """Return whether the frequencies fall from their peak to a small share of `total` rows."""
-    mode = int(np.argmax(frequencies))
-    tail = frequencies[mode:]
-    if len(tail) < _MIN_TAIL_VALUES:
-        return False
-    peak, *_, next_to_last, last = tail
-    if last > _TAIL_SHARE * total:
-        return False
-    if next_to_last > _MAX_PLATEAU * peak:  # not a tail, but classes of similar size followed by one rare class
-        return False
-    # Allow a rise of up to three standard errors: the difference of two Poisson counts has their sum as its variance.
-    # The last value is exempt, as it may stand for "k or more".
-    for earlier, later in pairwise(tail[:-1]):
-        standard_error = math.sqrt(earlier + later)
-        tolerated_rise = 3 * standard_error
-        if later > earlier + tolerated_rise:
-            return False
-    return True
 
 
 def find_rare_class(levels: Sequence[str], counts: ValueCounts) -> str | None:

@@ -68,8 +68,8 @@ def _find_invalid(source: Source, name: str, column: Numeric, lowest: float) -> 
 
 
 def require_one_coding(sites: Sites, name: str, field: str) -> None:
-    """Raise RequestError for `field` if the files code an outcome differently, or have a code for a missing one."""
-    doubt = sites.describe_other_coding(name) or sites.describe_missing_class(name)
+    """Raise RequestError for `field` if the files code an outcome differently."""
+    doubt = sites.describe_other_coding(name)
     if doubt:
         raise RequestError(field, f"{name!r} {doubt}")
 
