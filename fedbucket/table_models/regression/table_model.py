@@ -117,10 +117,8 @@ class RegressionTableModel(TableModel):
 
     def _list_usual_shares(self) -> UsualShares:
         learned = read_learned_ranges(self.predictor.state, self.table.unscaled)
-        hidden_tails = {
-            (name, "outside"): _HIDDEN_TAIL_SHARE for name in learned if not self.table.features[name].range
-        }
-        return {**super()._list_usual_shares(), **hidden_tails}
+        tails = {(name, "outside"): _HIDDEN_TAIL_SHARE for name in learned if not self.table.features[name].range}
+        return {**super()._list_usual_shares(), **tails}
 
     @property
     def estimates(self) -> Estimates:

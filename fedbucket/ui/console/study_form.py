@@ -34,6 +34,7 @@ from fedbucket.table_models.proposals.prediction import DEFAULT_MODEL
 from fedbucket.table_models.proposals.request import ModelRequest, Scope
 from fedbucket.table_models.proposals.schema import build_table, find_column
 from fedbucket.tables.rows.inclusion import parse_criteria
+from fedbucket.tables.schema.levels import find_event
 from fedbucket.ui.console.form_choices import (
     AS_DRAFTED,
     COLUMN,
@@ -147,9 +148,10 @@ class StudyForm:
         """Return the level whose risk a prediction gives; None unless its outcome has two levels."""
         outcome = self._read_outcome()
         events = {value: level for value, (name, level) in list_events(self.source.schema).items() if name == outcome}
-        if events and self._read("event") not in events:
+        event = events.get(self._read("event")) if self._read("event") else find_event(list(events.values()))
+        if events and event is None:
             raise RequestError("event", f"choose the level of {outcome!r} whose risk is predicted")
-        return events.get(self._read("event"))
+        return event
 
     def read_analysis(self, find_model: FindModel) -> ModelRequest | None:
         """Return the request of the chosen kind; None for the draft's own analysis."""

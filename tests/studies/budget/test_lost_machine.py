@@ -43,7 +43,7 @@ def test_approvals_wait_until_the_study_is_charged(tmp_path, client, removed):
     assert "privacy restore" in text(refused)
     assert run("privacy", "restore", grove.file(client), "--yes").exit_code == 0
     assert read_json("studies", grove.file(client))["budget"]["epsilon_spent"] == pytest.approx(4, rel=1e-3)
-    assert "Confirm with --partial" in text(grove.approve(client, "second"))
+    assert "budget pays for only" in text(grove.approve(client, "second"))
 
 
 @pytest.mark.parametrize("client", ["alder", "birch"])

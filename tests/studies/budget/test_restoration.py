@@ -251,7 +251,7 @@ def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
     assert overview["warning"] is None
     assert overview["budget"]["epsilon_spent"] == pytest.approx(4, rel=1e-3)
     # With ε = 4 spent, the budget of 5 pays for only part of the second study.
-    assert "Confirm with --partial" in text(grove.approve(client, "second"))
+    assert "budget pays for only" in text(grove.approve(client, "second"))
 
 
 @pytest.mark.lengthy

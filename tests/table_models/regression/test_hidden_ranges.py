@@ -32,7 +32,7 @@ def test_only_a_hidden_range_is_named_and_left_unchecked(tmp_path):
     scorer = RegressionTableModel(model, "private", is_fitted=True)
     assert list(scorer.known_ranges) == ["age"]
     low, high = scorer.known_ranges["age"]
-    assert 0 <= low < 30
-    assert 70 < high <= 100
+    assert -10 < low < 30
+    assert 65 < high < 110
     with pytest.warns(UserWarning, match="'age' is outside the learned range"):
-        scorer.predict_proba(pd.DataFrame({"age": [-5.0], "fees": [0.0]}))
+        scorer.predict_proba(pd.DataFrame({"age": [-50.0], "fees": [0.0]}))

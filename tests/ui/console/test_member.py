@@ -62,7 +62,7 @@ def test_an_approval_with_a_wrong_answer_records_nothing(folders, alder, wrong):
 
 def test_partial_approval_must_confirm_the_current_rounds(tmp_path):
     folders = MemberFolders(tmp_path, budget=3.5)
-    form = approval_form(folders, folders.start())
+    form = approval_form(folders, folders.start(round={"quorum": 1, "deadline": "1h"}))
     alder = ConsoleUser(folders.file("alder"))
     rounds = read_json("approve", folders.file("alder"), "--show")["cost"]["affordable_rounds"]
     total = read_json("status", folders.file("alder"))["rounds"]
@@ -143,7 +143,7 @@ def test_a_withdrawal_says_what_it_ends_and_shows_who_decided(folders, alder, qu
     alder.post("withdraw", decider="Dr Elm")
     timestamp = r"[\d-]+ [\d:]+ UTC"  # such as "2026-03-01 14:05 UTC"
     for page in (alder.post("review"), alder.get("sheet")):
-        assert re.search(f"by Dr Ash .* Withdrawn by Dr Elm on {timestamp}", text(page))
+        assert re.search(f"Withdrawn by Dr Elm on {timestamp}.* given by Dr Ash", text(page))
 
 
 def test_repeated_rows_get_a_question_and_its_consequence(folders, alder):

@@ -15,6 +15,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.ui.cli.consortium import approve
 from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
 
+ONE_SUFFICES = {"quorum": 1, "deadline": "1h"}  # so that a study can go on after a partial approval
 for_both_members = pytest.mark.parametrize("client", ["alder", "birch"])
 
 
@@ -78,7 +79,7 @@ def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
 def test_unaffordable_study_needs_partial(grove):
     grove.start()
     grove.approve("alder")
-    second = grove.start("second", privacy=PRIVACY | {"epsilon": 6.0})
+    second = grove.start("second", privacy=PRIVACY | {"epsilon": 6.0}, round=ONE_SUFFICES)
     refused = grove.approve("alder")
     assert "--partial" in refused.stderr
     for fact in ("more than is left", "Weaker protection than in grove.first: ε = 6 instead of ε = 4."):
@@ -111,7 +112,7 @@ def test_another_unit_gets_a_separate_ledger(grove):
     assert grove.approve("birch", "--other-budget", "5").exit_code == 0
     assert len(grove.reservations("birch", "data-example-replace-one")) == 1
     assert grove.reservations("birch") == []
-    grove.start("second", privacy=other)
+    grove.start("second", privacy=other, round=ONE_SUFFICES)
     review = read_json("approve", grove.file("birch"), "--show")
     assert [budget["epsilon_budget"] for budget in review["budgets"]] == [6, 5]
     assert review["cost"]["committed"] == pytest.approx(4, rel=1e-3)
@@ -153,7 +154,7 @@ def test_a_decline_needs_no_data_and_sends_only_its_code(grove, client):
 
 def test_every_flag_has_a_prompt(grove, monkeypatch):
     monkeypatch.setattr(approve, "is_interactive", lambda: True)
-    grove.start(privacy=PRIVACY | {"adjacency": "replace-one"})
+    grove.start(privacy=PRIVACY | {"adjacency": "replace-one"}, round=ONE_SUFFICES)
     (grove.root / "alder/rows.csv").unlink()
     # The answers replace --other-budget 3, --unchecked-data, --partial and --fingerprint. A last prompt replaces --yes.
     answers = f"3\ny\ny\n{grove.fingerprint}\n"
