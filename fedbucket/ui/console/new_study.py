@@ -41,8 +41,8 @@ pages = Blueprint("new_study", __name__)
 
 # The form's own fields determine these settings, so "other settings" may not name them.
 _SET_BY_FIELDS = ("name", "privacy.epsilon", "privacy.mechanism", "privacy", "study.purpose", "table.model", "table")
-_INDEPENDENT_OF_COLUMNS = ("kind", "purpose", "included", "privacy", "epsilon", "new_name", "settings", "score")
-_INDEPENDENT_OF_COLUMNS += ("method", "event_rate", "per_site", "site_effects", "no_pairs", "no_site_effects")
+_INDEPENDENT_OF_COLUMNS = ["kind", "purpose", "included", "privacy", "epsilon", "new_name", "settings", "score"]
+_INDEPENDENT_OF_COLUMNS += ["method", "event_rate", "per_site", "site_effects", "no_pairs", "no_site_effects"]
 
 
 @dataclass(frozen=True)
