@@ -58,7 +58,7 @@ def test_names_of_censoring_flags():
 @pytest.mark.parametrize(("level", "warnings"), [(0, 0), (1, 1)])
 def test_a_censoring_flag_needs_its_level(sites, kind, level, warnings):
     sites = {site: frame.rename(columns={"died": "CNSR"}) for site, frame in sites.items()}
-    assert "CNSR=0 if 1 means censored" in create(sites, f"{kind} --time days --event CNSR", status=1)
+    assert "(likelier): --event CNSR=0" in create(sites, f"{kind} --time days --event CNSR", status=1)
     create(sites, f"{kind} --time days --event CNSR={level}")
     assert len(judge(sites["hill"]).notices) == warnings
 
@@ -103,10 +103,10 @@ def test_a_rare_level_is_no_other_coding(first, second, differ):
 @pytest.mark.parametrize(
     ("options", "status", "words"),
     [
-        ("--target died", 0, "missing values: 9 in 'died'"),
-        ("--target died --model glm", 0, "missing values: 9 in 'died'"),
-        ("--target died --task classification", 0, "'died' has 9, which may mean a missing value"),
-        ("--time days --event died", 1, "'died' has 9, which may mean a missing value"),
+        ("--target died", 1, "--missing died=9"),
+        ("--target died --model glm", 1, "--missing died=9"),
+        ("--time days --event died", 1, "--missing died=9"),
+        ("--time days --event died --missing died=9", 0, "'died' = '1'"),
     ],
 )
 def test_a_missing_code_in_the_outcome_is_named(sites, options, status, words):

@@ -15,7 +15,7 @@ def propose(tmp_path):
         for number in range(200):
             patient = f"p{site}{number // 2}"  # two rows per patient
             age = random.uniform(20, 90)
-            sex = random.choice(["F", "M"])
+            sex = "FM"[number // 2 % 2]
             follow_up = random.uniform(1, 9)
             died = random.integers(2)
             rows.append(f"{patient},{age:.1f},{sex},{follow_up:.2f},{died}")
