@@ -67,7 +67,7 @@ def test_a_consortium_needs_this_release(versions, tmp_path):
     refusal = current(
         tmp_path, "start", DRAFT, "--parent", consortium.url, "--purpose", "Why?", *TASK_OPTION, expected=1
     )
-    assert f"needs fedbucket 0.13.0 or later, so {SITES[0]}" in refusal
+    assert f"needs fedbucket 0.14.0 or later, so {SITES[0]}" in refusal
 
 
 def prepare_clients(run, root, url):

@@ -4,7 +4,7 @@ import math
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import product
 from typing import Any, NamedTuple
 
@@ -16,6 +16,7 @@ from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.omissions import record_omission
 from fedbucket.networks.pytorch.metrics.risks import RISK_SCALES, RiskScale, find_scores, with_scores
+from fedbucket.networks.pytorch.per_example.non_raising import guard_values
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.protocol.errors import TaskError
 
@@ -173,6 +174,12 @@ class LossProbe:
         return float(-slopes[0] / slopes[1] / (risk / (1 - risk)))
 
 
+def _call_guarded(task: Task, output: Tensor, targets: Tensor) -> Tensor:
+    """Return the loss, or NaN for an invalid value. On a GPU, a failed assertion would end the process's use of it."""
+    with guard_values() as guard:
+        return guard.mark(task.loss(output, targets))
+
+
 @lru_cache(maxsize=4)
 @restores_loss
 def probe_distance(task: Task, outputs: int, device: str = "cpu") -> Distance | None:
@@ -181,7 +188,9 @@ def probe_distance(task: Task, outputs: int, device: str = "cpu") -> Distance | 
     with keep_generators():
         for pair in product(shapes, repeat=2):
             try:
-                return LossProbe(task.loss, *(torch.zeros(shape, device=device) for shape in pair)).find_distance()
+                return LossProbe(
+                    partial(_call_guarded, task), *(torch.zeros(shape, device=device) for shape in pair)
+                ).find_distance()
             except TaskError:
                 continue
     return None
@@ -191,7 +200,7 @@ def probe_distance(task: Task, outputs: int, device: str = "cpu") -> Distance | 
 def takes_class_numbers(task: Task, outputs: int, device: str) -> bool:
     """Return whether the loss reads a target as the number of one of this many outputs. No example is needed."""
     labels = torch.zeros(2, dtype=torch.int64, device=device)
-    probe = LossProbe(task.loss, torch.zeros(2, outputs, device=device), labels)
+    probe = LossProbe(partial(_call_guarded, task), torch.zeros(2, outputs, device=device), labels)
     try:
         return outputs > 1 and probe.rewards(labels, lambda scores: scores[:, 0])
     except TaskError:

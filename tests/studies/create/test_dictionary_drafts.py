@@ -106,7 +106,7 @@ class TestColumns:
         age = read_table().columns["age"]
         assert (age.plausible, age.range, age.unit, age.label) == ((18, 110), None, "years", "Age")
 
-    @pytest.mark.parametrize("target", ["died", "weight"])
+    @pytest.mark.parametrize("target", ["died", "weight --link identity"])
     def test_a_network_gets_no_range(self, target):
         new(f"--target {target} --model mlp")
         assert not [name for name, column in read_draft()["table"]["columns"].items() if "range" in column]
