@@ -23,6 +23,7 @@ def test_an_amount_is_refused(model):
         fedbucket.new(ROWS, site="site", target="cost", model=model)
 
 
+@pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 @pytest.mark.parametrize("options", [{"target": "pressure"}, {"link": "identity"}, {"privacy": False}], ids=str)
 def test_other_studies_are_drafted(options):
     assert fedbucket.new(ROWS, site="site", model="mlp", **{"target": "cost"} | options).settings.table.model == "mlp"
