@@ -176,9 +176,7 @@ def test_consortium_validates_and_counts_at_a_new_member(tmp_path):
     options = ("--parent", consortium.bucket.url, "--set", f"client.cedar.examples={ROWS}")
     assert "alder, birch took part in training" in text(run("start", "--validate", "first", *options))
     requirement = read_requirement(consortium.bucket, "grove.first-validation")
-    assert requirement.version == read_requirement(consortium.bucket, "grove.first").version, (
-        "members must read the validated model's schema, so they need the release that its study needed"
-    )
+    assert requirement.version == fedbucket.__version__, "no earlier release reads the name of the model's study"
     counts = ("--statistics", "--counts", "--per-site")
     assert DISCLOSURE in text(run("start", "--from", "first", "--name", "size", *counts, *options))
     for name in ("first-validation", "size"):
