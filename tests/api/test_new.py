@@ -267,6 +267,7 @@ def test_another_unit_is_refused_with_the_name_of_its_site(frame):
 
 
 def test_notices_name_sites_instead_of_temporary_files(frame):
+    frame["age"] += 200
     frame.loc[(frame.hospital == "Zürich") & (frame.index % 10 == 0), "age"] = 0  # `new` only warns of this
     frame.loc[frame.hospital == "São Paulo", "treated"] = False
     text = repr(fedbucket.new(frame, model="glm", inputs=["age"], include=["treated = true"], **EXACT))

@@ -207,7 +207,7 @@ def test_validation_marks_narrow_intervals_and_shows_a_site_without_events(cli):
     # Each patient has four rows. The intervals treat these as independent, and so are too narrow.
     visits = patients().assign(patient_id=np.arange(400) // 4)
     files = write(a=visits, b=visits.assign(died=0))
-    cli(f"new study --validate-column risk --target died --no-privacy {files}")
+    cli(f"new study --validate-column risk --target died --person patient_id --no-privacy {files}")
     assert "(too narrow 95 % CI" in cli(f"run {FEDERATION_FILE}")
     # The interval of observed over expected events at site b, which has no events.
     assert "(0.00 to 0.09)" in Path("runs/study/report.html").read_text(encoding="utf-8")

@@ -24,6 +24,7 @@ from tests.support.data.blocks import visits, write_parts
 from tests.support.data.streaming import use_tiny_limits
 from tests.support.studies.parties import DRAFT, Parties, write_table
 
+PERSON = "--person patient_id"
 COX = "--time months --event y=1 --no-privacy"
 
 
@@ -59,11 +60,11 @@ def frame(tmp_path, monkeypatch):
     ],
 )
 def test_new_proposes_and_warns_as_it_does_in_memory(options, monkeypatch, tmp_path):
-    printed = invoke(new, f"study --from {options}")
+    printed = invoke(new, f"study {PERSON} --from {options}")
     expected = read_federation(Path("study/federation.toml"))
     shutil.rmtree("study")
     use_tiny_limits(monkeypatch, tmp_path)
-    streamed = invoke(new, f"study --from {options}")
+    streamed = invoke(new, f"study {PERSON} --from {options}")
     assert read_federation(Path("study/federation.toml")) == expected
     assert [sentence for sentence in printed.split(". ") if sentence not in streamed] == []
     if expected.table.is_regression:  # a GLM or a survival model
@@ -76,7 +77,7 @@ def test_new_proposes_and_warns_as_it_does_in_memory(options, monkeypatch, tmp_p
 @pytest.mark.parametrize("source", ["all.csv", "parts"])
 def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatch, tmp_path):
     scratch = use_tiny_limits(monkeypatch, tmp_path)
-    invoke(new, f"study --from {source} --target y --sites 2")
+    invoke(new, f"study {PERSON} --from {source} --target y --sites 2")
     files = sorted(Path("study/data").glob("site-*"))
     sites = []
     for file in files:
@@ -102,23 +103,23 @@ def test_sampling_does_not_miss_one_negative_time(monkeypatch, tmp_path):
     months = rows / 8
     months[17_001] = -1
     pd.DataFrame({"months": months, "x": rows % 7, "y": rows % 2}).to_csv("times.csv")
-    assert "(1 rows)" in invoke(new, f"study --from times.csv {COX}", status=1)
+    assert "(1 rows)" in invoke(new, f"study {PERSON} --from times.csv {COX}", status=1)
 
 
 @pytest.mark.lengthy
 def test_exact_cox_checks_the_memory_limit(monkeypatch, tmp_path):
     use_tiny_limits(monkeypatch, tmp_path)
-    assert "whole table in memory" in invoke(new, f"study --from all.csv {COX}")
+    assert "whole table in memory" in invoke(new, f"study {PERSON} --from all.csv {COX}")
     assert "whole table in memory" in invoke(check, "study/clients/all.toml")
     monkeypatch.setattr(parsing, "MAX_VALUES", 4000)
     assert "all rows in memory" in invoke(check, "study/clients/all.toml", status=1)
-    assert "all rows in memory" in invoke(new, f"other --from all.csv {COX}", status=1)
+    assert "all rows in memory" in invoke(new, f"other {PERSON} --from all.csv {COX}", status=1)
     assert not Path("other").exists()
 
 
 @pytest.mark.lengthy
 def test_predict_streams_and_personalize_samples(frame, monkeypatch, tmp_path):
-    invoke(new, "study --from all.csv --target y --no-privacy")
+    invoke(new, f"study {PERSON} --from all.csv --target y --no-privacy")
     invoke(run, "study/federation.toml --simulate --no-baselines")
     invoke(predict, "runs/study all.csv --out whole.csv")
     use_tiny_limits(monkeypatch, tmp_path)

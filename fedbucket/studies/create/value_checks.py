@@ -37,7 +37,7 @@ def add_typical_sizes(proposal: SchemaProposal, checked: Sequence[Checked]) -> S
 def ask_about_units(table: Table, sites: Sites, checked: Mapping[str, Checked]) -> Iterator[Question]:
     """Ask about each column that seems to have another unit at some site, given each site's counts."""
     for name, column in table.columns.items():
-        if not isinstance(column, Numeric) or column.same_unit:
+        if not isinstance(column, Numeric) or column.same_unit or name == table.risk_column:
             continue
         profiles = {client: site.profiles[name] for client, site in checked.items() if name in site.profiles}
         differing = find_other_unit(name, table, profiles)

@@ -39,6 +39,7 @@ def write(name: str, rows: int, seed: int = 0) -> Path:
     """Write a table of loans, in which long loans and loans for a house go bad more often."""
     draw = random.Random(seed)
     lines = [HEADER]
+    since_by_person = {}
     for row in range(rows):
         months = draw.randint(2, 70)
         purpose = draw.choice(["car", "house", "school"])
@@ -46,6 +47,7 @@ def write(name: str, rows: int, seed: int = 0) -> Path:
         bad = months + house_risk + draw.gauss(0, 15) > 50
         since = f"{draw.randint(1, 28):02}.{draw.randint(1, 12):02}.{draw.randint(2001, 2019)}"
         person = 100 + row // 2  # two rows per person
+        since = since_by_person.setdefault(person, since)  # an attribute, which shows that the column is a person
         lines.append(f"{person},{months},{purpose},{since},remark {row} here,{'bad' if bad else 'good'}")
     path = Path(f"{name}.csv")
     path.write_text("\n".join(lines) + "\n")

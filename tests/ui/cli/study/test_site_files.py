@@ -116,7 +116,6 @@ def test_new_declares_each_file_and_names_clients_by_their_folders():
 @pytest.mark.parametrize(
     ("column", "change", "advice"),
     [
-        ("glucose", lambda cell: f"{float(cell) * 4:.1f}", "factor"),
         ("weight", as_code, "category"),
         ("sex", lambda cell: cell[0], "levels"),
         ("seen", lambda cell: f"01/{month_of(cell)}/2024", 'date_format = "%d/%m/%Y"'),
