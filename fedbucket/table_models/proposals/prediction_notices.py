@@ -18,6 +18,7 @@ from fedbucket.tables.schema.codes import find_numeric_codes
 from fedbucket.tables.schema.column_kinds import IDENTIFIER, MANY_CODES
 from fedbucket.tables.schema.persons import names_person
 from fedbucket.tables.schema.proposal import MIN_PERSONS, SchemaProposal
+from fedbucket.tables.schema.questions import Answer, OpenQuestions, Question
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import measure_outlier_share
 from fedbucket.tables.schema.value_counts import count_numbers
@@ -30,6 +31,17 @@ _MAX_OUTLIER_SHARE = 0.25
 
 def _are_integers(levels: tuple[str, ...]) -> bool:
     return all(level.removeprefix("-").isdigit() for level in levels)
+
+
+def require_plain_classes(table: Table) -> None:
+    """Raise OpenQuestions if guessed classes are integers such as 6, 8 and 10, which no list of codes would have."""
+    if len(table.classes) <= 2 or not _are_integers(table.classes):
+        return
+    numbers = sorted(map(int, table.classes))
+    if numbers[0] > 1 or numbers[-1] - numbers[0] >= len(numbers):
+        text = f"{table.target!r} has the values {series(list(map(str, numbers)))}. Are they numbers, or classes?"
+        answers = [Answer("numbers", "task", "regression"), Answer("classes", "task", "classification")]
+        raise OpenQuestions([Question(table.target, text, answers)])
 
 
 def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:

@@ -231,6 +231,16 @@ class TestTargets:
         write_sites(nights=self.NIGHTS)
         assert draft(target="nights", **options).classes[:2] == ("1", "2")
 
+    @pytest.mark.parametrize("values", [[0, 2, 4], [2019, 2020, 2021]], ids=str)
+    def test_integers_that_are_no_usual_codes_may_be_a_number(self, values):
+        write_sites(age=choose(values))
+        assert ask(target="age") == [["--task regression", "--task classification"]]
+        assert draft(target="age", task="classification").classes == tuple(map(str, values))
+
+    def test_usual_codes_are_classes_without_a_question(self):
+        write_sites(stage=choose([1, 2, 3]))
+        assert draft(target="stage").classes == ("1", "2", "3")
+
     def test_one_stray_row_does_not_turn_two_classes_into_a_number(self):
         write_sites(died=np.where(ROW == 7, 9, ROW % 2))
         assert ask() == [["--missing died=9", "--missing died="]]
