@@ -26,6 +26,7 @@ from fedbucket.tables.formats.cells import is_absent, is_identifier_name
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.raw import RawColumn
 from fedbucket.tables.formats.sources import RawBlock, Source, declaration_of, locate_columns, read_names, read_raw
+from fedbucket.tables.schema.calendar_years import names_time
 from fedbucket.tables.schema.code_systems import names_code_system
 from fedbucket.tables.schema.persons import are_measurements, names_person
 
@@ -35,7 +36,6 @@ _ID_WORD = "id|no|nr|num|code"
 _RELATIVES = re.compile(rf"(?i)({_RELATIVE_WORD})[\W_]*({_ID_WORD})?")  # such as mother_id or FallNr
 _PLACES = re.compile(r"(?i)zip|post|plz|fips")  # names of columns with postal or county codes
 # Names of columns with dates or periods, whose numbers repeat just like a panel's identifiers.
-_TIMES = re.compile(r"(?i)(.*[\W_])?(time|date|day|week|month|year|period|wave|trend)([\W_].*)?")
 _CODE_PREFIX = "[a-z][a-z_ /-]*"
 _CODE_NUMBER = r"\d[\d_/-]*"
 _CODE = re.compile(f"(?i){_CODE_PREFIX}{_CODE_NUMBER}")  # such as P-00417
@@ -151,11 +151,6 @@ def find_repeats(
 def ends_in_id(column: str) -> bool:
     """Return whether a name is like "childid". So is "lipid", so the values must support such a name."""
     return column.lower().endswith("id")
-
-
-def names_time(column: str) -> bool:
-    """Return whether a column's name suggests dates or periods, such as "week"."""
-    return _TIMES.fullmatch(column) is not None
 
 
 def _name_in_file(header: Sequence[str], names: Sequence[str], declared: FileFormat) -> dict[str, str]:

@@ -17,10 +17,10 @@ from typing import Any
 
 from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.blocks.tally import find_quantiles
-from fedbucket.tables.checks.repeats import names_time
 from fedbucket.tables.formats.cells import cell_to_day, cell_to_number, is_identifier_name
 from fedbucket.tables.formats.reading import default_column_name
 from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
+from fedbucket.tables.schema.calendar_years import names_time
 from fedbucket.tables.schema.persons import (
     are_measurements,
     count_persons,
