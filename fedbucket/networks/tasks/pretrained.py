@@ -80,6 +80,16 @@ def find_pretrained(
     return sorted(pretrained)
 
 
+def may_be_fitted_alone(weights: Weights) -> bool:
+    """Return whether a whole model is one layer that may hold fitted coefficients, which are too few to show it."""
+    by_role = {name.rpartition(".")[2]: array for name, array in weights.items()}
+    if len(weights) != 2 or by_role.keys() != {"weight", "bias"} or by_role["weight"].ndim < 2:
+        return False
+    weight, bias = by_role["weight"], by_role["bias"]
+    is_constant = not bias.any() or (bias.size > 1 and bias.min() == bias.max())
+    return not is_constant and bool(max(np.abs(weight).max(), np.abs(bias).max()) > _ROUNDING * weight[0].size ** -0.5)
+
+
 def require_known_names(settings: FederationSettings, names: Collection[str]) -> None:
     """Raise SettingsError if a name in `strategy.pretrained` matches none of a model's tensors."""
     choice = settings.strategy.pretrained
@@ -133,8 +143,9 @@ def _has_left_start(weight: NDArray[Any], bias: NDArray[Any]) -> bool:
     if bias.size >= _MIN_VALUES and _MOVED_BIAS[0] < largest_bias < _MOVED_BIAS[1]:
         return True
     is_narrowing = len(weight) <= weight[0].size < _MAX_DRIFTING_INPUTS  # other schemes are then clearly larger
-    has_drifted = is_narrowing and 3 * np.square(weight).mean() < (_MAX_SIZE_DRIFT * bound) ** 2
-    has_grown = np.square(weight).mean() > 2 * bound**2 and not has_initial_size(weight)  # beyond He's scheme
+    mean_square = np.square(weight, dtype=np.float64).mean()
+    has_drifted = is_narrowing and 3 * mean_square < (_MAX_SIZE_DRIFT * bound) ** 2
+    has_grown = mean_square > 2 * bound**2 and not has_initial_size(weight)  # beyond He's scheme
     return bool(is_small and (largest_bias > 1 or has_drifted or has_grown))
 
 
