@@ -32,7 +32,7 @@ _SILENT_SECONDS = 3  # a shorter run shows no progress
 _FILE_SECTION_ADVICE = re.compile(
     r"declare (a `factor`|`levels`|`missing[^`]*`)"  # the setting
     r" in \[file\.[^\]]*\]"  # its section, such as [file.columns.age]
-    r"( of the client\.toml of \S+)?"  # the site, if it is named
+    r"( of the client\.toml(?= of ))?"  # the names of the sites stay
 )
 _LIBRARIES = ("fedbucket", "sklearn", "joblib")  # `warn_caller` skips the stack frames of these packages
 

@@ -271,8 +271,7 @@ def test_notices_name_sites_instead_of_temporary_files(frame):
     frame.loc[(frame.hospital == "Zürich") & (frame.index % 10 == 0), "age"] = 0  # `new` only warns of this
     frame.loc[frame.hospital == "São Paulo", "treated"] = False
     text = repr(fedbucket.new(frame, model="glm", inputs=["age"], include=["treated = true"], **EXACT))
-    assert "repeats 0" in text
-    assert "zurich" in text.partition("repeats 0")[2]
+    assert "recode the column in the data frame of zurich." in text
     assert "sao-paulo has no usable row" in text
     assert not re.search(r"\.parquet|client\.toml", text)
 
