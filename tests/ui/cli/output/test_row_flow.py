@@ -14,7 +14,7 @@ from fedbucket.ui.cli import main
 from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy
-NEW_FROM_FILES = ("new", "s", "--from", "north.csv", "south.csv", "young.csv")
+NEW_FROM_FILES = ("new", "s", "--from", "north.csv", "south.csv", "young.csv", "--same-unit", "age")
 ADULTS = ("--include", "age >= 18")
 NEW = (*NEW_FROM_FILES, "--target", "ill", *ADULTS)
 

@@ -146,7 +146,7 @@ def test_advice_maps_both_codes_of_a_shifted_outcome(sites):
 
 
 def test_a_regression_assumes_no_share_of_missing_values(sites):
-    create(sites, "--target died --model glm --input age --no-privacy")
+    create(sites, "--target died --model glm --input age --input sex --no-privacy")
     say(f"{RUN} --set table.columns.age.missing=60.0")
     own = sites["hill"]
     own.assign(age=own.age.mask(own.index < 90)).to_csv("new.csv", index=False)
