@@ -36,6 +36,7 @@ _NEARLY_INSEPARABLE_SHARE = 0.95  # above it, an interval that is already withhe
 # standardised units. A larger error means that separation has left no information on the term.
 _SETTLED_STEP = 1e-3
 _SETTLED_ERROR = 5.0
+_SINGULAR = 1e-9  # a smaller eigenvalue of a correlation matrix, or a smaller share of its eigenvector, counts as 0
 
 _MIN_INFORMATION = 0.1  # the floor for the eigenvalues of the whitened information per row, which should be near 1
 _PLAUSIBLE_SCALES = 6  # a value is reported as unusual if |value − centre| / scale exceeds this
@@ -132,7 +133,9 @@ class RegressionModel:
         """Marks the terms of an exact fit that have converged, even if others grow without limit."""
         fit = self.tensors
         steps = np.abs(fit.coefficients - self.state.get("fit.accepted", np.inf))  # where the last step started
-        return np.asarray((steps < _SETTLED_STEP) & (np.diag(fit.covariance) < _SETTLED_ERROR**2) & (fit.flagged == 0))
+        # Once a term has no information left, the steps are rounding errors, which can flag any other term too.
+        is_lost = (fit.flagged != 0) & _find_uninformed(fit.covariance)
+        return np.asarray((steps < _SETTLED_STEP) & (np.diag(fit.covariance) < _SETTLED_ERROR**2) & ~is_lost)
 
     @property
     def has_estimates(self) -> bool:
@@ -316,3 +319,11 @@ class RegressionModel:
 def _check_horizon(horizon: float, longest: float, limit_name: str) -> None:
     if not 0 < horizon <= longest:
         raise TaskError(f"horizon: expected a time above 0 and up to {longest:g}, {limit_name}, got {horizon:g}")
+
+
+def _find_uninformed(covariance: Floats) -> NDArray[np.bool_]:
+    """Mark the terms in the null space of a covariance that comes from the information's pseudo-inverse."""
+    errors = np.sqrt(np.abs(np.diag(covariance)))
+    errors[errors == 0] = 1.0
+    eigenvalues, eigenvectors = np.linalg.eigh(covariance / errors[:, None] / errors)
+    return np.asarray(np.square(eigenvectors[:, eigenvalues < _SINGULAR]).sum(axis=1) > _SINGULAR)

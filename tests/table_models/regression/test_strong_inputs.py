@@ -50,3 +50,14 @@ def test_more_rounds_never_turn_separation_into_an_estimate(tmp_path, rounds, is
         assert not terms
     else:
         assert [name for name, term in terms.items() if term.estimate is None] == ["ward: c"]
+
+
+@pytest.mark.parametrize("rounds", [15, 40])
+def test_a_reference_level_without_events_withholds_all_its_levels(tmp_path, rounds):
+    generator = np.random.default_rng(0)
+    ward = np.tile(["a", "a", "b", "c"], 150)
+    ill = (generator.random(600) < 0.4) & (ward != "a")
+    columns = {"marker": generator.normal(0, 1, 600).round(3), "ward": ward, "ill": ill.astype(int)}
+    settings = draft_study(tmp_path, [columns], RegressionRequest(private=False), target="ill").settings
+    _, terms = fit_draft(settings.model_copy(update={"rounds": rounds}), tmp_path)
+    assert [name for name, term in terms.items() if term.estimate is not None] == ["marker"]
