@@ -170,6 +170,9 @@ def test_real_differences_between_sites_keep_their_intervals(tmp_path, options):
         convert(rows, factor).assign(score=random.normal(shift, 1, len(rows)))
         for rows, factor, shift in zip(simulate(), [1, 1, 4], [0.02, 0.05, 1], strict=True)
     ]
-    _, terms = fit_draft(draft(tmp_path, tables, options).settings, tmp_path)
+    study = draft(tmp_path, tables, options, same_units=["creatinine"])
+    content = study.settings.model_dump()
+    del content["table"]["columns"]["creatinine"]["same_unit"]  # the result's own check must find no other unit
+    _, terms = fit_draft(type(study.settings).model_validate(content), tmp_path)
     assert terms["creatinine"].withheld is None
     assert terms["score"].withheld is None

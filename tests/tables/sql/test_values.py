@@ -150,7 +150,8 @@ def test_extract_and_csv_give_the_same_study(extract, database, monkeypatch):
     def fit(table):
         with monkeypatch.context() as inside:
             inside.chdir(table.parent)
-            for words in (["new", "study", "--no-privacy", "--from", table.name], ["run", "study/federation.toml"]):
+            new = ["new", "study", "--no-privacy", "--person", "patient_id", "--from", table.name]
+            for words in (new, ["run", "study/federation.toml"]):
                 done = CliRunner().invoke(main, words)
                 assert done.exit_code == 0, done.output
         models = sorted((table.parent / "runs/study").rglob("public/*/*.safetensors"))
