@@ -4,13 +4,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from fedbucket.protocol.errors import OpenQuestions
 from fedbucket.studies.create.trial import write_federation
 from fedbucket.studies.propose.preparation import FromFiles, PreparedStudy, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
 from fedbucket.table_models.proposals.prediction import PredictionRequest
 from fedbucket.table_models.proposals.request import ModelRequest, Scope, apply_answer
 from fedbucket.tables.schema.proposal import SchemaProposal
-from fedbucket.tables.schema.questions import OpenQuestions
 
 
 def answering[Draft](draft: Callable[[ModelRequest, Scope], Draft], request: ModelRequest, scope: Scope) -> Draft:

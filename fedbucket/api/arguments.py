@@ -19,14 +19,14 @@ import numpy as np
 
 from fedbucket.api.run import Run
 from fedbucket.learners.prediction.table_model import reword_commands
-from fedbucket.protocol.errors import FedbucketError, RequestError
+from fedbucket.protocol.errors import FedbucketError, OpenQuestions, RequestError
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.reports.runs.lookup import find_fitted_model
 from fedbucket.table_models.proposals.choice import list_request_classes, request_named
 from fedbucket.table_models.proposals.options import Option
 from fedbucket.table_models.proposals.request import ModelRequest
 from fedbucket.table_models.proposals.unsupported import NO_FORMULA, NO_OFFSET, NO_SPLINES, NO_WEIGHTS
-from fedbucket.tables.schema.questions import Answer, OpenQuestions
+from fedbucket.tables.schema.questions import Answer, stop_for
 
 _ARGUMENT_BY_FLAG = {  # the flags that all kinds of study have
     "--model": "model=",
@@ -254,7 +254,7 @@ def naming_arguments(options: Mapping[str, Option]) -> Iterator[None]:
     try:
         yield
     except OpenQuestions as stop:
-        raise OpenQuestions(stop.questions, Answer.as_argument) from None
+        raise stop_for(stop.questions, Answer.as_argument) from None
     except RequestError as error:
         related = ", ".join(f"{names.get(field, field)}=" for field in error.related)
         problem = reword_flags(error.problem)

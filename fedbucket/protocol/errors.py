@@ -3,6 +3,7 @@
     FedbucketError
     ├── SettingsError           federation.toml or client.toml is invalid; lists every problem
     │   └── RequestError        a study cannot be proposed as it was asked for; names the request's field
+    │       └── OpenQuestions   a draft needs the user's answers
     ├── InvalidDocument         a JSON object in a bucket does not match the format of its key
     │   └── UpgradeNeeded       a study needs a later version of fedbucket
     ├── InvalidEvent            a cloud notification that does not identify the created object
@@ -55,6 +56,7 @@ Each message states what was expected, what was found, and what to do.
 """
 
 from collections.abc import Sequence
+from typing import Any
 
 from fedbucket.protocol.faults import Fault
 
@@ -184,6 +186,15 @@ class RequestError(SettingsError, TaskError):
         self.related = tuple(related)
         self.problems = [f"{field}: {problem}"]
         FedbucketError.__init__(self, self.problems[0])  # bypasses the multi-line message of SettingsError
+
+
+class OpenQuestions(RequestError):
+    """A study cannot be drafted until options answer the `questions`, which `tables.schema.questions` defines."""
+
+    def __init__(self, field: str, problem: str, questions: Sequence[Any], message: str) -> None:
+        super().__init__(field, problem)
+        self.questions = tuple(questions)
+        self.args = (message,)
 
 
 class OutputRefused(FedbucketError):

@@ -23,7 +23,7 @@ from fedbucket.api.study import warn_caller, warn_of
 from fedbucket.learners.prediction.frames import frame_blocks, read_site_column
 from fedbucket.learners.prediction.site_column import find_client
 from fedbucket.learners.prediction.table_model import TableModel, list_site_warnings
-from fedbucket.protocol.errors import SettingsError, TaskError, UnusableInput
+from fedbucket.protocol.errors import OpenQuestions, SettingsError, TaskError, UnusableInput
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.table_models.proposals.choice import request_named
@@ -31,7 +31,6 @@ from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
 from fedbucket.tables.schema.levels import find_event
-from fedbucket.tables.schema.questions import OpenQuestions
 from fedbucket.wording import count, join_first_few
 
 _HOW_TO_PASS_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"

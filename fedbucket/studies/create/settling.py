@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedbucket.client.holdout_key import public_holdout_key
-from fedbucket.protocol.errors import RequestError, TaskError
+from fedbucket.protocol.errors import OpenQuestions, RequestError, TaskError
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.current_methods import with_current_table
 from fedbucket.studies.create.column_choice import (
@@ -32,7 +32,7 @@ from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.inclusion import with_criteria
 from fedbucket.tables.schema.column_options import match_leading_name, split_level
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts
-from fedbucket.tables.schema.questions import OpenQuestions, Question
+from fedbucket.tables.schema.questions import Question
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.unused_columns import without_unused_names
 

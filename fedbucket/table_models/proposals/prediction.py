@@ -32,7 +32,7 @@ from fedbucket.tables.dictionaries.entries import Dictionary
 from fedbucket.tables.dictionaries.proposal import find_target, propose_schema, read_as_category, read_as_number
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.proposal import SchemaProposal, propose
-from fedbucket.tables.schema.questions import Answer, OpenQuestions, Question
+from fedbucket.tables.schema.questions import Answer, Question, stop_for
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import explain_log_link, is_amount_with_refunds
 from fedbucket.tables.schema.value_counts import count_numbers
@@ -206,7 +206,7 @@ class PredictionRequest(ModelRequest):
         elif self._leaves_link_open(content) and is_amount_with_refunds(by_site, is_private=scope.is_private):
             text = f"{target!r} looks like an amount, but has a few negative values. May they count as 0?"
             answers = [Answer("yes, and effects multiply", "link", "log"), Answer("no", "link", "identity")]
-            raise OpenQuestions([Question(target, text, answers)])
+            raise stop_for([Question(target, text, answers)])
         elif self._would_cut_amounts(content, scope) and is_amount_with_refunds(by_site, is_private=True):
             reason = "looks like an amount"
         if reason and self._would_cut_amounts(content, scope):

@@ -18,7 +18,7 @@ from fedbucket.tables.schema.codes import find_numeric_codes
 from fedbucket.tables.schema.column_kinds import IDENTIFIER, MANY_CODES
 from fedbucket.tables.schema.persons import names_person
 from fedbucket.tables.schema.proposal import MIN_PERSONS, SchemaProposal
-from fedbucket.tables.schema.questions import Answer, OpenQuestions, Question
+from fedbucket.tables.schema.questions import Answer, Question, stop_for
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import measure_outlier_share
 from fedbucket.tables.schema.value_counts import count_numbers
@@ -41,7 +41,7 @@ def require_plain_classes(table: Table) -> None:
     if numbers[0] > 1 or numbers[-1] - numbers[0] >= len(numbers):
         text = f"{table.target!r} has the values {series(list(map(str, numbers)))}. Are they numbers, or classes?"
         answers = [Answer("numbers", "task", "regression"), Answer("classes", "task", "classification")]
-        raise OpenQuestions([Question(table.target, text, answers)])
+        raise stop_for([Question(table.target, text, answers)])
 
 
 def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:

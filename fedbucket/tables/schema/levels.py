@@ -11,7 +11,7 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
 from fedbucket.tables.formats.normalising import code_key, fold_text, level_key, parse_number
-from fedbucket.tables.schema.questions import Answer, OpenQuestions, Question
+from fedbucket.tables.schema.questions import Answer, Question, stop_for
 
 _EVENTS = re.compile(
     r"1|yes|y|true|ja|oui|s[ií]|sim|cases?|dead|deaths?|died|deceased|expired|fatal|killed|event|pos(itive)?|present"
@@ -88,7 +88,7 @@ def require_event(name: str, levels: Sequence[str], labels: Mapping[str, str]) -
     if event is not None and not may_flag_censoring(name, meanings):
         return levels[meanings.index(event)]
     first_is_likelier = event == meanings[1]  # a flag of censoring. Otherwise, 2 is the event in R's coding 1/2
-    raise OpenQuestions([ask_event("event", name, levels if first_is_likelier else levels[::-1], labels)])
+    raise stop_for([ask_event("event", name, levels if first_is_likelier else levels[::-1], labels)])
 
 
 def find_baseline(levels: Sequence[str]) -> str | None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from fedbucket.protocol import shell
-from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.errors import OpenQuestions
 from fedbucket.wording import count
 
 
@@ -45,12 +45,9 @@ class Question(NamedTuple):
         ]
 
 
-class OpenQuestions(RequestError):
-    """A study cannot be drafted until options answer these questions."""
-
-    def __init__(self, questions: Sequence[Question], spell: Callable[[Answer], str] = Answer.as_flag) -> None:
-        self.questions = tuple(questions)
-        field = next(answer.field for answer in questions[0].answers if answer.field)
-        super().__init__(field, " ".join(question.text for question in questions))
-        parts = ["\n  ".join([question.text, *question.list_answers(spell)]) for question in questions]
-        self.args = ("\n\n".join([f"the draft needs your answer to {count(len(parts), 'question')}.", *parts]),)
+def stop_for(questions: Sequence[Question], spell: Callable[[Answer], str] = Answer.as_flag) -> OpenQuestions:
+    """Return the error that lists these questions, with the option that `spell` writes for each answer."""
+    field = next(answer.field for answer in questions[0].answers if answer.field)
+    parts = ["\n  ".join([question.text, *question.list_answers(spell)]) for question in questions]
+    message = "\n\n".join([f"the draft needs your answer to {count(len(parts), 'question')}.", *parts])
+    return OpenQuestions(field, " ".join(question.text for question in questions), questions, message)

@@ -5,9 +5,9 @@ import pandas as pd
 import pytest
 
 import fedbucket
+from fedbucket.protocol.errors import OpenQuestions
 from fedbucket.tables.checks.repeats import find_repeats
 from fedbucket.tables.schema.code_systems import names_code_system
-from fedbucket.tables.schema.questions import OpenQuestions
 from tests.support.federations.connected import run_successfully
 from tests.support.studies.member_folders import run, text
 

@@ -8,11 +8,10 @@ import pandas as pd
 import pytest
 
 import fedbucket
-from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.errors import OpenQuestions, RequestError
 from fedbucket.studies.create import person_doubts
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import read_split
-from fedbucket.tables.schema.questions import OpenQuestions
 from tests.support.studies.member_folders import run, text
 
 pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")

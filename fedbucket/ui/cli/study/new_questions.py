@@ -2,12 +2,12 @@
 
 import click
 
-from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.errors import FedbucketError, OpenQuestions
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.propose.preparation import FromDictionary, FromFiles, PreparedStudy, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
 from fedbucket.table_models.proposals.request import ModelRequest, Scope, apply_answer
-from fedbucket.tables.schema.questions import Answer, OpenQuestions, Question
+from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.ui.cli.terminal import is_interactive
 
 

@@ -12,13 +12,12 @@ from typing import Any
 
 import click
 
-from fedbucket.protocol.errors import FedbucketError, RequestError
+from fedbucket.protocol.errors import FedbucketError, OpenQuestions, RequestError
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.table_models.proposals.choice import list_request_classes, request_named
 from fedbucket.table_models.proposals.options import FindModel, Option
 from fedbucket.table_models.proposals.request import ModelRequest, Scope
-from fedbucket.tables.schema.questions import OpenQuestions
 
 REQUEST_CLASSES = list_request_classes()
 _ALL_OPTIONS = [option for kind in REQUEST_CLASSES for option in (*kind.options, *kind.study_options)]
