@@ -213,14 +213,15 @@ def test_rare_numeric_code_is_not_published(cli, option):
 
 
 @pytest.mark.lengthy
-def test_separation_fails_the_run_and_its_model_does_not_predict(cli):
+def test_separation_withholds_its_term_and_the_model_does_not_predict(cli):
     """No row of stage 3 has the event, so that stage's coefficient has no finite estimate."""
     frame = pool(simulate_sites("binomial"))
     new(cli, frame.assign(y=np.where(frame["stage"] == "3", 0, frame["y"])), *GLM, "--no-privacy")
-    printed = cli(*RUN, status=1)
-    assert "Separation: the coefficients of stage: 3" in printed
-    assert "odds ratio" not in printed.lower()
-    assert "has no estimates" in cli("predict", "study", "site0.csv", status=1)
+    terms = json.loads(cli(*RUN, "--json"))["regression"]["coefficients"]
+    (withheld,) = (term for term in terms if term["estimate"] is None)
+    assert withheld["term"] == "stage: 3"
+    assert "grows without limit" in withheld["withheld"]
+    assert "no finite estimate" in cli("predict", "study", "site0.csv", status=1)
 
 
 @pytest.mark.lengthy
@@ -258,7 +259,7 @@ def test_private_survival_gives_ratios_curves_and_risks(cli):
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("column", "value", "new_error", "run_error"),
-    [("years", -1.5, "from 0 on in 'years', got '-1.5'", "negative"), ("y", 9, "'0', '1', '9'", "unknown event codes")],
+    [("years", -1.5, "from 0 on in 'years', got '-1.5'", "negative"), ("y", 9, "--missing y=9", "unknown event codes")],
 )
 def test_negative_times_and_unknown_event_codes_are_refused(cli, column, value, new_error, run_error):
     frame = pool(simulate_sites("survival"))

@@ -10,8 +10,8 @@ from fedbucket.protocol.public import read_settings
 from fedbucket.reports.render.svg_files import list_files
 from fedbucket.reports.runs.lookup import read_recorded_run
 from tests.support.ui.hospitals import AGE, DIED, MONTHS, READMITTED, Hospitals
+from tests.support.ui.study_form import propose
 from tests.support.ui.visitor import ConsoleUser, text
-from tests.ui.console.test_new_study import propose
 
 pytestmark = pytest.mark.lengthy
 ODDS = "cardio.odds"

@@ -5,8 +5,8 @@ import pytest
 
 from fedbucket.protocol.consortium.records import list_studies
 from tests.support.ui.hospitals import AGE, DIED, KIDNEY, MONTHS, READMITTED, Hospitals
+from tests.support.ui.study_form import MEMBERS, ODDS, SURVIVAL, check, post, propose, read_hidden
 from tests.support.ui.visitor import ConsoleUser, text
-from tests.ui.console.test_new_study import MEMBERS, ODDS, SURVIVAL, check, post, propose, read_hidden
 
 PREDICTION = {"kind": "prediction", "target": DIED, "inputs": [AGE, KIDNEY]}
 
