@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 from hypothesis import settings
 
-from tests.support.sampling import choose_covering
+from tests.support.sampling import choose_covering, spread_out
 from tests.support.seeded import NOISE_SEED, seed_noise
 
 pytest.register_assert_rewrite("tests.support.stores.contract")
@@ -101,7 +101,10 @@ def pytest_report_header() -> str:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the cases of each `sampled` test as `slow`, except a few that together use every parameter value."""
+    """Mark the cases of each `sampled` test as `slow`, except a few that together use every parameter value.
+
+    With `sampled(cases=N)`, only N of those stay.
+    """
     grids = defaultdict(list)
     for item in items:
         if item.get_closest_marker("sampled") and not item.get_closest_marker("slow"):
@@ -112,7 +115,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for item in grid:
             parameters = item.callspec.params
             cases.append({(name, id(value)) for name, value in parameters.items()})
-        redundant_indices = set(range(len(grid))) - choose_covering(cases)
+        limit = grid[0].get_closest_marker("sampled").kwargs.get("cases", len(grid))
+        redundant_indices = set(range(len(grid))) - spread_out(sorted(choose_covering(cases)), limit)
         for index in redundant_indices:
             grid[index].add_marker(pytest.mark.slow)
 

@@ -190,6 +190,7 @@ def test_an_event_that_the_noise_hides_gets_a_warning():
     assert "unchecked-fit" in federation.run().warnings()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("target", "codes"), [(120.0, ["not-converged"]), (0.1, [])])
 def test_a_fixed_rate_warns_if_it_cannot_reach_the_target(target, codes):

@@ -280,6 +280,7 @@ def aggregate(client: str) -> Act:
     return lambda federation: federation.deliver(receipt_event(client))
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_concurrent_aggregators_write_the_same_state():
     prepare = partial(abandoned_cohort, settings_of("fedadam", PAIR, rounds=1))

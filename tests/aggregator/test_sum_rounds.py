@@ -267,6 +267,7 @@ def test_study_learns_with_rotating_absences(tmp_path, masked):
     assert verdicts(federation.parent_bucket) == {"good"}
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("void", range(12))
 def test_study_continues_after_any_void_round(tmp_path, void):
@@ -278,6 +279,7 @@ def test_study_continues_after_any_void_round(tmp_path, void):
     assert verdicts(federation.parent_bucket) == {"good"}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("masked", [False, True])
 def test_missing_sites_and_excluded_rows_are_reported(tmp_path, masked):

@@ -81,6 +81,7 @@ class Waiting:
         return 0  # passed to WatchedStore's second hook, which ignores it
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("rounds", [1, 4])
 def test_a_poll_makes_a_fixed_number_of_requests(rounds: int) -> None:

@@ -32,6 +32,7 @@ def test_the_estimator_checks_pass_but_for_the_listed_ones(estimator_class):
     assert failures.keys() == EXPECTED_FAILURES.keys(), "\n".join(map(str, failures.items()))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("labels", [[7, -1], [False, True], ["control", "case"], ["NA", "na"]])
 def test_labels_keep_their_type_and_their_probabilities(frame, labels):
     y = np.array(labels)[frame.died]
@@ -52,6 +53,7 @@ def test_three_spellings_of_a_boolean_stay_three_classes(frame, labels):
     assert model.score(frame[INPUTS], y) > 0.8
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_routed", [False, True])
 def test_cross_validation_passes_the_sites_through_a_pipeline(frame, is_routed):
     pipeline = make_pipeline(

@@ -46,6 +46,7 @@ def test_exact_odds_ratios_equal_those_of_statsmodels(frame):
     assert run.result.answer in " ".join(paragraphs)
 
 
+@pytest.mark.slow
 def test_exact_results_equal_those_of_the_commands(frame):
     frame.to_csv("all.csv", index=False)
     command("new", "s", "--from", "all.csv", "--site-column", "hospital", "--target", "died", "--no-privacy")
@@ -60,6 +61,7 @@ def test_exact_results_equal_those_of_the_commands(frame):
     assert table["age: mean", "treated: true"] == pytest.approx(frame.age[frame.treated].mean())
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("library", ["pandas", "polars", "arrow"])
 def test_column_types_are_kept_and_rare_levels_dropped(frame, library):
     rng = np.random.default_rng(0)

@@ -90,6 +90,7 @@ def test_a_pickle_keeps_a_survival_models_horizon_and_site(rows):
     assert reload(estimator).model_.notices == estimator.model_.notices
 
 
+@pytest.mark.slow
 def test_a_pickle_keeps_a_network(rows):
     inputs = rows[[AGE]]
     estimator = fedbucket.FederatedClassifier(model="mlp").fit(inputs, rows.ill, sites=rows.site)

@@ -39,6 +39,7 @@ def r2(model, rows):
     return r2_score(rows[1], model(rows[0]).detach())
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("unit", [1e-3, 1.0, 1e5])
 def test_a_copy_learns_the_level_and_the_slopes_in_any_unit(unit):
     model = half_right(unit)
@@ -145,6 +146,7 @@ def test_bad_arguments_are_refused(change, message):
         fedbucket.personalize(**{"model": half_right(), "dataset": draw(30), "loss": SQUARED} | change)
 
 
+@pytest.mark.slow
 def test_a_rehearsal_shows_what_each_site_would_get(capsys):
     levels = {"north": -3, "south": 3}
     sites = {site: draw(100, level) for site, level in levels.items()}

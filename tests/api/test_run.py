@@ -34,6 +34,7 @@ def test_import_loads_no_heavy_library() -> None:
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "[]\n"
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_functions_and_task_file_give_the_same_model() -> None:
     functions = new_federation()

@@ -78,6 +78,7 @@ def test_word_is_built_only_when_a_report_is_exported(study, monkeypatch):
     assert write_document.call_count == 1
 
 
+@pytest.mark.slow
 def test_a_kept_run_has_a_report_that_offers_word(study, tmp_path):
     study.run(out=tmp_path / "kept", quiet=True)
     assert "study.docx" in (tmp_path / "kept/report.html").read_text()

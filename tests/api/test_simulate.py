@@ -85,6 +85,7 @@ def test_nothing_changes_or_stays_on_disk(capsys):
         first.weights(1)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     "options", [{"rounds": 20}, {"rounds": 3, "clip_norm": 0.5, "learning_rate": 0.1, "epsilon": 2}]
@@ -124,6 +125,7 @@ def test_without_privacy_a_large_target_is_reached_too():
     assert "differential privacy is off" in run.result.privacy.lower()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("clip_norm", [None, 1.0])
 def test_old_rounds_leave_memory_and_a_poor_fit_is_still_reported(monkeypatch, clip_norm):

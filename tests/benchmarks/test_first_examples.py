@@ -12,6 +12,7 @@ def keep_log_handlers(monkeypatch):
     monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", ["first-screen", pytest.param("task-guide", marks=pytest.mark.slow)])
 def test_the_template_wins_on_all_strains_and_not_on_a_sites_own(example):
     (summary,) = run_example(example, runs=1)

@@ -19,6 +19,7 @@ def test_concurrent_waits_overlap():
     assert clock.now == 4
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("hosting", "seconds"), [("gcp", 8.7), ("azure", 10.5)])  # the first round has cold caches
 def test_rounds_take_less_than_their_forecast(hosting, seconds):

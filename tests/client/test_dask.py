@@ -91,6 +91,7 @@ def kill_in_next_task(monkeypatch, marker, process=None):
     monkeypatch.setattr(Cluster, "map", map_and_kill)
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_sums_are_identical_and_never_partial(source, root, tmp_path, monkeypatch):
     expected = sum_with(source)
@@ -139,6 +140,7 @@ def test_sums_are_identical_and_never_partial(source, root, tmp_path, monkeypatc
             sum_round(table_sums, SETTINGS, LAST_FIT_ROUND)
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_a_named_scheduler_is_reached_with_tls(source, tmp_path):
     security = Security.temporary()

@@ -117,12 +117,14 @@ def names(text):
     return lambda request: text in request.path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
 def test_a_script_ends_during_parallel_reads(study, number):
     assert study.interrupt(["-c", SCRIPT], names("finished.json"), number) == -number
     study.assert_resumes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)])
 def test_the_coordinator_ends_during_parallel_reads(study, number):
     def is_read_for_averaging(request):
@@ -135,6 +137,7 @@ def test_the_coordinator_ends_during_parallel_reads(study, number):
     study.assert_resumes()
 
 
+@pytest.mark.slow
 def test_sigterm_is_not_deferred_while_the_store_is_silent(study):
     arguments = ["-m", "fedbucket", "client", "run", NORTH, "--once"]
     assert study.interrupt(arguments, names("finished.json"), signal.SIGTERM) == 143

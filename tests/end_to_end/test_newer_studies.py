@@ -54,6 +54,7 @@ def test_outdated_member_can_decline(tmp_path, client, states_version, table, me
     assert grove.approve(client, "first").exit_code == 0
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("is_declined", [False, True])
 def test_newer_study_does_not_block_other_studies(tmp_path, is_declined):

@@ -73,6 +73,7 @@ def test_new_proposes_and_warns_as_it_does_in_memory(options, monkeypatch, tmp_p
         assert "rest on a sample" not in streamed
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("source", ["all.csv", "parts"])
 def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatch, tmp_path):

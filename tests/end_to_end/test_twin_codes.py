@@ -95,6 +95,7 @@ def test_a_private_emulation_refuses_twin_levels(tmp_path):
         prepare_run(placement, EmulatedRun(tmp_path / "run"), None, print)
 
 
+@pytest.mark.slow
 def test_a_run_that_has_begun_with_twin_levels_is_not_refused(tmp_path, monkeypatch):
     parties = draft_local_study(tmp_path)
     with monkeypatch.context() as earlier_version:

@@ -9,6 +9,7 @@ import fedbucket
 from tests.support.checkout import ROOT
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_the_example_predicts_better_than_the_mean(tmp_path):
     fedbucket.run(ROOT / "examples/diabetes", out=tmp_path / "run", simulate=True, quiet=True)

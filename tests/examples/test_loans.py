@@ -46,6 +46,7 @@ def test_protected_attributes_are_ignored():
     assert not set(schema.ignore) & set(schema.columns)
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.usefixtures("one_thread")
 def test_small_lender_gains_from_federation():

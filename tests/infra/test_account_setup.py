@@ -16,6 +16,7 @@ STATE = GoogleBucket("some-project", "europe-west1", "cardio/", "terraform")
 DATA = GoogleBucket("some-project", "europe-west1", "cardio/lyon", "data")
 
 
+@pytest.mark.slow
 def test_only_the_first_confirmed_apply_prepares_the_project(cloud):
     cloud.run("parent", INVITE)
     cloud.run("parent", f"{INVITE} --apply", status=1)
@@ -91,6 +92,7 @@ def test_a_table_is_uploaded_only_on_request_and_to_an_own_bucket(cloud, monkeyp
     assert list(open_store(DATA.url).list("")) == []
 
 
+@pytest.mark.slow
 def test_a_changed_table_gets_a_new_object_and_keeps_its_ledger(cloud):
     make_bucket(DATA.url)
     cloud.run("parent", APPLY)
@@ -105,6 +107,7 @@ def test_a_changed_table_gets_a_new_object_and_keeps_its_ledger(cloud):
     assert cloud.terraform_root("lyon").read_variables()["data_bucket"] == DATA.name
 
 
+@pytest.mark.slow
 def test_commands_find_the_bucket_only_in_the_coordinators_folder(cloud):
     cloud.run("parent", APPLY)
     cloud.deploy_lyon()
@@ -136,6 +139,7 @@ def test_an_uploaded_file_gets_no_second_ledger(cloud, monkeypatch):
     assert "second budget" in cloud.join("grown", "--data ../lyon/rows.csv", status=1)
 
 
+@pytest.mark.slow
 def test_a_member_cannot_refresh_its_upload_with_the_file_of_another_ledger(cloud):
     make_bucket(DATA.url)
     cloud.run("parent", APPLY)

@@ -57,6 +57,7 @@ def check(root: Path, files: dict[str, str], **environment: str) -> subprocess.C
     return subprocess.run(command, env=os.environ | offline | environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.sampled(cases=1)
 @needs_tools
 @pytest.mark.lengthy
 @pytest.mark.parametrize(

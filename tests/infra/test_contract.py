@@ -232,6 +232,7 @@ def test_only_working_files_expire(contract):
         assert any(key.startswith(folder) for folder in folders) == expires, key
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_expiry_applies_only_to_private_state():
     folders = "values(module.contract.folders.checkpoints)"

@@ -124,6 +124,7 @@ def test_cross_cloud_member_gets_and_keeps_a_reply(parties):
     assert "is the reply to genoa" in parties.run("lyon", "join ../parent/genoa.reply.json", status=1)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("party", ["parent", "azure-parent", "lyon", "genoa"])
 def test_a_root_is_complete_and_sets_only_declared_variables(parties, party):
     root = parties.root / party / "cloud"

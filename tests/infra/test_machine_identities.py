@@ -12,6 +12,7 @@ pytestmark = pytest.mark.lengthy
 USER = "user:it@vale.example"
 
 
+@pytest.mark.slow
 def test_a_machine_keeps_its_access_until_it_is_removed(cloud):
     cloud.run("parent", f"{INVITE} --auto-approve")
     cloud.join("vale")

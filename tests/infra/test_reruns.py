@@ -131,6 +131,7 @@ def switch_folder(root, copy):
     shutil.copytree(copy, root.folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("placement", "alert"),
     [(GCP, "a@b.example"), pytest.param(AZURE, "c@d.example", marks=pytest.mark.slow)],
@@ -159,6 +160,7 @@ def test_join_survives_each_failure(parties, placement, budget):
         assert parties.card("lyon").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_terraform")
 def test_admit_survives_each_failure(parties):
     deploy(parties)
@@ -169,6 +171,7 @@ def test_admit_survives_each_failure(parties):
             assert parties.granted == granted
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("old_root", ["", "yes"])
 def test_a_failed_removal_is_reported_until_an_apply_succeeds(parties, monkeypatch, old_root):
     monkeypatch.setenv("STAND_IN_OLD_ROOT", old_root)
@@ -181,6 +184,7 @@ def test_a_failed_removal_is_reported_until_an_apply_succeeds(parties, monkeypat
     assert "may still have access" in parties.run("parent", "admit")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("old_root", ["", "yes"])
 def test_an_undone_change_stays_undone(parties, monkeypatch, old_root):
     monkeypatch.setenv("STAND_IN_OLD_ROOT", old_root)
@@ -198,6 +202,7 @@ def test_an_undone_change_stays_undone(parties, monkeypatch, old_root):
     assert not task.exists()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("answers", "budget"), [("n\n", 10), ("y\n", 100)])
 def test_a_larger_budget_needs_a_confirmation(parties, monkeypatch, answers, budget):
     monkeypatch.setenv("STAND_IN_CONFIRMS", "yes")
@@ -224,6 +229,7 @@ def test_another_region_works_after_a_refusal(parties, refused):
     assert sum("group create" in call for call in parties.calls) == 1
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("old_root", ["", "yes"])
 def test_an_operator_stays_until_removed(parties, monkeypatch, old_root):
     monkeypatch.setenv("STAND_IN_OLD_ROOT", old_root)
@@ -242,6 +248,7 @@ def test_an_operator_stays_until_removed(parties, monkeypatch, old_root):
     assert root.read_outputs("operators") == [[UUID]]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("environment", "remedy"),
     [

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from tests.support.sampling import choose_covering
+from tests.support.sampling import choose_covering, spread_out
 
 
 @pytest.mark.parametrize("sizes", [(5,), (2, 4), (6, 3, 2)])
@@ -15,3 +15,8 @@ def test_every_value_occurs_in_as_few_cases_as_possible(sizes):
     chosen = [cases[index] for index in choose_covering(cases)]
     assert set().union(*chosen) == set().union(*cases)
     assert len(chosen) == max(sizes)
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(1, {2}), (2, {2, 5}), (9, {2, 3, 5, 8})])
+def test_a_limit_keeps_evenly_spaced_cases(limit, expected):
+    assert spread_out([2, 3, 5, 8], limit) == expected

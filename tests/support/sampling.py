@@ -22,3 +22,9 @@ def choose_covering(cases):
         for pair in cases[best]:
             uses[pair] += 1
     return chosen
+
+
+def spread_out(indices, limit):
+    """Return at most `limit` evenly spaced indices, starting with the first."""
+    count = min(limit, len(indices))
+    return {indices[number * len(indices) // count] for number in range(count)}

@@ -61,6 +61,7 @@ def test_another_order_gives_the_same_update_and_measures(tmp_path, caplog):
     assert caplog.text.count("another order") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_personalize_selects_the_columns():
     expected = fedbucket.personalize(MODEL, (FRAME[::10], LABELS[::10]))

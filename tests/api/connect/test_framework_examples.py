@@ -27,6 +27,7 @@ def keep_one_site(text, rounds):
     return tomlkit.dumps(settings | {"rounds": rounds, "client": [north]})
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("script", "library", "rounds", "least_accuracy"),

@@ -28,6 +28,7 @@ def finish(folder, model, metrics=None, **options):
     return federation, client
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_a_site_compares_the_final_model_with_its_own(tmp_path, caplog):
     def brier(output, target):

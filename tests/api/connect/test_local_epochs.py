@@ -234,6 +234,7 @@ def test_a_frozen_base_must_be_the_agreed_one(tmp_path):
         poll(federation.connect("south")).train(model, SITES["south"], nn.MSELoss())
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("rows", "width"), [(800, 32), (240, None)])
 def test_rare_events_at_small_sites_keep_their_total(rows, width):
@@ -245,6 +246,7 @@ def test_rare_events_at_small_sites_keep_their_total(rows, width):
     assert run.model()(inputs).sigmoid().sum().item() == pytest.approx(events.sum().item(), rel=0.2)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("mean", "spread"), [(5, 1), (2000, 10), (3e5, 1e5)])
 def test_a_regression_reaches_targets_in_their_own_unit(mean, spread):

@@ -47,6 +47,7 @@ def compute_loss(model):
 KINDS = ["batch norm", "frozen base", "tied", "buffer"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_module_trains_and_loads(tmp_path, kind):
     fedbucket.new_from_model(tmp_path / "loop", build(kind), EXAMPLES, rounds=2)

@@ -19,6 +19,7 @@ def test_audit_runs_whatever_tensors_the_study_names(tmp_path):
     assert audit["epsilon_audited"] <= audit["epsilon_claimed"]
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_audit_of_sampled_rounds_says_what_it_did_not_test(tmp_path, monkeypatch):
     # Shorten the audit, because only its wording matters here.

@@ -47,6 +47,7 @@ def measure_r2(model):
     return (1 - (model(inputs) - targets).square().mean(dim=0) / targets.var(dim=0)).min().item()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("loss", "epsilon"), [(nn.MSELoss(), 4), (nn.L1Loss(), 4), (nn.MSELoss(), None)])
 def test_a_rehearsal_fits_several_targets(tmp_path, loss, epsilon):
     test = draw_amounts(200)  # with gaps
@@ -62,6 +63,7 @@ def test_a_rehearsal_fits_several_targets(tmp_path, loss, epsilon):
     assert "40 rounds, 0 bad" in run_successfully("verify", tmp_path)
 
 
+@pytest.mark.slow
 def test_the_baselines_and_personalised_models_get_the_scaling_too():
     rows = {"north": draw_amounts(500), "south": draw_amounts(501)}
     rehearsal = fedbucket.simulate(build_linear(), rows, nn.MSELoss(), test=rows, rounds=30, quiet=True)
@@ -70,6 +72,7 @@ def test_the_baselines_and_personalised_models_get_the_scaling_too():
     assert measure_r2(fedbucket.personalize(rehearsal.model(), rows["north"], nn.MSELoss())) > 0.7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [WideAndDeep, lambda: nn.Sequential(nn.Linear(3, 2), nn.Softplus())])
 def test_an_output_need_not_be_that_of_one_layer(build):
     options = QUICK | {"rounds": 60, "test": draw_amounts(200), "baselines": True}
@@ -78,6 +81,7 @@ def test_an_output_need_not_be_that_of_one_layer(build):
     assert rehearsal.summary["metrics"]["pooled"]["r2"] > 0.95
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("spread", "is_scaled"), [(0.05, True), (1, False)])
 def test_inputs_of_a_usual_size_are_scaled_with_narrow_targets(spread, is_scaled):
     inputs = 0.5 + spread * draw_standard(1500)
@@ -85,6 +89,7 @@ def test_inputs_of_a_usual_size_are_scaled_with_narrow_targets(spread, is_scaled
     assert hasattr(model[0], "input_scaling") == is_scaled
 
 
+@pytest.mark.slow
 def test_raw_columns_beside_embeddings_are_scaled():
     standard = draw_standard(1500)
     inputs = CENTRES + SCALES * standard, torch.arange(1500) % 30
@@ -107,6 +112,7 @@ def test_scaled_inputs_cost_one_round_and_change_no_model():
     assert min(map(int, rehearsal.summary["clip_norms"])) == 3  # after the first look and the histogram of the norms
 
 
+@pytest.mark.slow
 def test_a_task_is_scaled_and_init_keeps_that(tmp_path):
     functions = {
         "model": build_linear,
@@ -124,6 +130,7 @@ def test_a_task_is_scaled_and_init_keeps_that(tmp_path):
     assert measure_r2(second.model()) > 0.7
 
 
+@pytest.mark.slow
 def test_scripts_are_scaled_in_a_consortium_without_a_named_loss(tmp_path):
     members = MemberFolders(tmp_path, MEMBERS)
     file = fedbucket.new_from_model(tmp_path / "loop", build_linear(), EXAMPLES, rounds=30)

@@ -32,6 +32,7 @@ def test_step_is_the_clipped_sum_over_the_declared_examples(tmp_path, call):
     np.testing.assert_allclose(step, -clipped.sum(axis=0) / EXAMPLES["north"], atol=1e-3)
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("weight", [0.0, 1e-30, 1e6, 3e38])

@@ -156,6 +156,7 @@ def test_default_sampling_probability(tmp_path, sites, examples, probability):
     assert propose(tmp_path, sites, examples).privacy.round_sampling_rate == probability
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("old", "new"), [("rounds = 2", "rounds = 4"), ("epsilon = 4.0", "epsilon = 8.0")])
 def test_edited_file_must_be_calibrated_again(tmp_path, old, new):
     create(tmp_path, *PROTECTED, *SAMPLED)
@@ -174,6 +175,7 @@ def test_only_add_or_remove_is_sampled(tmp_path):
         read_federation(tmp_path / "loop/federation.toml", {"privacy.adjacency": "replace-one"})
 
 
+@pytest.mark.slow
 def test_rounds_can_be_overridden(tmp_path):
     run_successfully("new", tmp_path / "task", "--epsilon", 4, *SAMPLED)
     file = tmp_path / "task/federation.toml"

@@ -61,6 +61,7 @@ def test_a_rehearsal_with_sampling_leads_with_the_auc(tmp_path, capsys):
     assert "16 rounds, 0 bad" in run_successfully("verify", tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_scripts_send_no_exact_metric_and_take_no_step(tmp_path, capsys, caplog):
     federation = start(tmp_path)
     with pytest.raises(UnsupportedModel, match="at most 300 held-out"):
@@ -127,6 +128,7 @@ def test_a_stopped_study_has_no_score(tmp_path, caplog):
     assert "has no score: the study ended before" in run("status", federation.file()).output
 
 
+@pytest.mark.slow
 def test_a_task_is_scored_on_its_held_out_rows(tmp_path):
     options = ("--epsilon", 8, "--rounds", 20, "--no-secure-aggregation", "--private-score", "--score", "constant")
     assert "rounds measure constant" in run_successfully("new", tmp_path / "study", *options)
@@ -165,6 +167,7 @@ def propose(folder, members):
     return run("start", file, "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes)
 
 
+@pytest.mark.slow
 def test_a_consortium_reviews_its_scores_and_a_continued_study_starts_without_them(tmp_path):
     members = MemberFolders(tmp_path, MEMBERS)
     propose(tmp_path, members)

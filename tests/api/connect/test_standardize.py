@@ -190,6 +190,7 @@ def propose(folder, members):
     run_successfully("start", file, "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes)
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_scripts_fit_it_in_a_consortium_and_a_continued_study_keeps_it(tmp_path):
     members = MemberFolders(tmp_path, MEMBERS)

@@ -29,6 +29,7 @@ def start(folder, **options):
     return Federation(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 def test_check_evaluate_and_personalize_read_the_same_numbers(tmp_path, capsys, caplog):
     federation = start(tmp_path)

@@ -70,6 +70,7 @@ class Bag(nn.Linear):
         return super().forward(tiles.mean(dim=1))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_model_that_is_wrong_for_the_client_is_corrected(is_nested):

@@ -109,6 +109,7 @@ def test_cross_validation_chooses_trees_only_where_inputs_interact(levels):
     assert fit(levels).site_models.better_name == "additive"
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("levels", LEVELS)
 @pytest.mark.parametrize("differences", [{}, {"shift": 2.0}, {"ward_effect": 2.0}, {"is_crossed": True}], ids=str)
 def test_the_stack_is_as_good_as_its_best_part(levels, differences):
@@ -174,6 +175,7 @@ def test_pooled_trees_know_the_site():
     assert high - low == pytest.approx(200, rel=0.2)  # the shift of 4, times the factor 50 in `draw`
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("levels", LEVELS)
 def test_degenerate_site_gets_a_usable_model(levels):
     _, usual, test = fit(levels)

@@ -76,6 +76,7 @@ def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
             assert verdict["sound"] is True
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("cloud", ["gcs", "azure"])
 def test_the_other_clouds_pass_the_probe(cloud):

@@ -147,7 +147,7 @@ def applies(requirement: Requirement, version: str, extra: str = "") -> bool:
 
 
 @pytest.mark.lengthy
-@pytest.mark.sampled
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("cloud", ["gcp", "azure"])
 @pytest.mark.parametrize("side", ["parent", "client"])
 def test_sbom_is_valid_and_lists_the_pins(cloud: str, side: str) -> None:

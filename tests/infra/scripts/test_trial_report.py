@@ -92,6 +92,7 @@ def test_a_successful_trial_reports_everything(script, tmp_path):
         assert fact in trial.report
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize(("script", "step"), [(script, step) for script in STEPS for step in STEPS[script]])
 def test_a_failure_at_any_step_is_reported(script, step, tmp_path):
     trial = Trial(tmp_path, script)

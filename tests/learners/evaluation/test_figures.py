@@ -88,6 +88,7 @@ def test_r2_interval_covers_an_outcome_with_a_long_tail(generator):
     assert np.mean(covered) >= 0.92
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("kind", [*LOGITS, "three classes", "numbers"])
 def test_intervals_cover_and_are_given_for_large_tables(kind):

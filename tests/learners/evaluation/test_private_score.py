@@ -41,6 +41,7 @@ def classify(correct, wrong, labels=range(10)):
     return correct * encode_accuracy(1, np.array(labels)) + wrong * encode_accuracy(0, np.array(labels))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("probability", "max_width"), [(1.0, 0.08), (0.1, 0.12)])
 def test_an_accuracy_has_a_narrow_interval_that_covers_the_truth(probability, max_width):

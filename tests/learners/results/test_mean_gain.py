@@ -20,6 +20,7 @@ def draw(rows, generator):
     return better, worse, outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.parametrize("sizes", [[100] * 3, [600, 200, 80, 40, 30, 20, 20, 20]], ids=["equal", "unequal"])
 def test_the_interval_covers_the_true_gain(sizes):

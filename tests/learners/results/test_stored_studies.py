@@ -59,6 +59,7 @@ def unpack(tmp_path, monkeypatch):
     return unpack
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("commit", "name"), STORED_STUDIES)
 def test_page_leads_with_the_answer_and_folds_the_protocol(commit, name, unpack):

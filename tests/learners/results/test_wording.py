@@ -135,6 +135,7 @@ def test_hostile_labels_stay_text_everywhere(rows):
     assert not any("script" in element.tag for element in elements)
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_an_exact_table_equals_pandas_and_marks_small_counts(rows):
     rows.loc[:2, "age"] = np.nan

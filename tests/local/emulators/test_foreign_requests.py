@@ -32,6 +32,7 @@ def is_refused(port, method, headers):
         return response.status == 403 and FOREIGN_REQUEST.encode() in response.read()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("cloud", ["gcs", "s3", "azure"])
 def test_only_requests_from_this_machine_are_answered(cloud):
     if cloud == "azure" and find_azurite() is None:

@@ -154,6 +154,7 @@ def test_the_clipped_sum_is_that_of_a_plain_loop(name):
     assert_equals_plain_loop(TASKS[name])
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("privacy", ["none", "dp-sgd"])
 @pytest.mark.parametrize("name", TASKS)
@@ -302,6 +303,7 @@ def test_keras_gives_the_sum_of_a_plain_loop(keras_task):
     assert_equals_plain_loop(keras_task(lambda layers: layers.ReLU()))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("privacy", ["none", "example"])
 def test_keras_learns_with_its_default_names(keras_task, privacy):

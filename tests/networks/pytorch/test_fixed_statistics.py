@@ -164,6 +164,7 @@ def train_centrally(model, rows, epochs):
     return model.eval()
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 def test_sites_with_their_own_offsets_come_close_to_pooled_training():

@@ -53,6 +53,7 @@ def test_a_weight_that_is_set_between_steps_is_not_overwritten():
     assert weight.item() == 1.75
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore:.*no differential privacy")
 @DTYPES

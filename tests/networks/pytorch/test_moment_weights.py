@@ -101,6 +101,7 @@ def test_the_mean_with_a_chosen_rate_follows_the_formula(tmp_path, is_masked, is
     assert federation.model(1)["0.bias"] == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("options", [{}, {"loss_unit": 1e-12}, {"unit": 1e4}, {"model": build(torch.bfloat16)}])
 def test_masks_and_stripes_do_not_change_the_mean(tmp_path, monkeypatch, options):
@@ -310,6 +311,7 @@ def test_a_local_run_allows_for_the_larger_updates(tmp_path):
     assert limit.estimate_peak_bytes(read_federation(file), 1000) == 21 * 1000 + 20 * 3 * 2000
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("rate", [None, 0.02])
 def test_risks_are_calibrated_at_unequal_event_rates(rate):

@@ -140,6 +140,7 @@ def test_compiled_model_runs_eagerly_and_is_compiled_again_when_forgotten():
     assert len(graphs) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_training_works_without_private_torch_names(tmp_path):
     new_federation(tmp_path)
@@ -192,6 +193,7 @@ def test_distribution_checks_are_restored_without_the_private_flag(monkeypatch):
         Normal(0.0, -1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_no_source_file_names_a_private_part_of_torch():
     def names(node):

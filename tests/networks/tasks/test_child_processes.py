@@ -182,6 +182,7 @@ def test_workers_of_data_start_with_torch_loaded_and_draw_different_numbers(tmp_
     assert len(set(numpy_draws)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.parametrize("options", [("--no-baselines",), pytest.param((), marks=pytest.mark.slow)])
 def test_every_call_of_a_run_could_start_a_worker(tmp_path, options):

@@ -85,6 +85,7 @@ def proxied(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
             yield ProxiedStore(open_store(url), proxy, first_part + b"and one part more")
 
 
+@pytest.mark.sampled(cases=9)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
 def test_reads_survive_a_fault_at_any_request(proxied: ProxiedStore, fault: Fault) -> None:
@@ -102,6 +103,7 @@ def test_reads_survive_a_fault_at_any_request(proxied: ProxiedStore, fault: Faul
         assert proxied.succeed_with(fault, act, expected) > 0
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
 def test_writes_survive_a_fault_at_any_request(proxied: ProxiedStore, fault: Fault) -> None:

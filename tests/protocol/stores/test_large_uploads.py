@@ -49,6 +49,7 @@ def set_timeouts(monkeypatch, connect, read):
         monkeypatch.setitem(options, "read_timeout", read)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.usefixtures("streams_at_any_size")
 @pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])

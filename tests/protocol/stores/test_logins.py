@@ -122,6 +122,7 @@ def expire_login(service, store):
         service.expire_aws_credentials()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("log_in", [*LOGINS, logins.aws_machine])
 def test_an_outage_at_a_renewal_is_waited_out(service, log_in):
     store = open_store(log_in(service))
@@ -133,6 +134,7 @@ def test_an_outage_at_a_renewal_is_waited_out(service, log_in):
     assert_logs_in(store)
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize("log_in", LOGINS)
 def test_a_store_can_be_opened_during_an_outage(service, log_in):
     service.failure = answer_json(503, {"error": "unknown"})

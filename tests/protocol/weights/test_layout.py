@@ -486,6 +486,7 @@ PUNCTUATION = r'[^\w"]'  # such as a bracket, a comma or a space
 HEADER_TOKENS = [part for part in re.split(f"({QUOTED_STRING}|{PUNCTUATION})", VALID_HEADER) if part]
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @settings(max_examples=1000)
 @given(

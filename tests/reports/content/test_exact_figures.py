@@ -12,6 +12,7 @@ from tests.support.studies.member_folders import read_json
 from tests.support.studies.parties import write_table
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_outputs_of_a_local_run_are_marked(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
@@ -51,6 +52,7 @@ def test_run_without_privacy_gets_no_mark():
     assert summary.privacy.to_dict() == {"mechanism": "none"}
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_answer_of_a_task_is_marked(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -21,6 +21,7 @@ show = chromium.show
 DENIAL = re.compile("not measured|no (common )?test set")
 
 
+@pytest.mark.slow
 def test_the_page_waits_for_the_baselines_and_ends_on_the_report(show, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for site in ("north", "south"):

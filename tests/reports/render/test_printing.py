@@ -37,6 +37,7 @@ def hospitals(tmp_path_factory):
     return hospitals
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("study", STUDIES)
 def test_a_table_by_site_is_printed_whole(hospitals, study, show, tmp_path):
     recorded = Recorded(*read_bucket(hospitals.store, f"cardio.{study}"), scores={})
@@ -53,6 +54,7 @@ def test_a_table_by_site_is_printed_whole(hospitals, study, show, tmp_path):
     assert any(paragraph.text.endswith("Characteristics by site (continued)") for paragraph in document.paragraphs)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("run", [private, hostile, regression])
 def test_a_local_runs_report_is_printed_whole(run, show, tmp_path):
     path = tmp_path / "report.html"

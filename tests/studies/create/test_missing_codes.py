@@ -28,6 +28,7 @@ def fit_slope(frame, target, missing=None):
     return next(term["estimate"] for term in summary["regression"]["coefficients"] if term["term"] == "bmi")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("target", "column", "code"),

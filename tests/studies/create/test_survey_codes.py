@@ -288,6 +288,7 @@ def test_private_statistics_take_a_short_scales_limits_as_its_range(limits, is_p
     assert table.columns["x"].range == expected
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("has_started", "expected"), [(False, [0, 10]), (True, None)])
 def test_only_new_statistics_of_a_models_draft_take_that_range(drafts, tmp_path, has_started, expected):

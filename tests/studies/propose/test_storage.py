@@ -29,6 +29,7 @@ def shorten(text):
     return text.replace("rounds = 20", "rounds = 2")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     "options",

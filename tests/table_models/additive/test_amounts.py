@@ -110,6 +110,7 @@ def test_predictions_and_onnx_are_proportional_to_the_exposure(is_personalized):
     np.testing.assert_allclose(onnxruntime.InferenceSession(to_onnx(model)).run(None, cases)[0], predicted)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("positive", [0.0, 0.3])
 def test_personalised_amounts_are_positive_and_add_up(positive):

@@ -34,6 +34,7 @@ def with_method(settings, method):
     return type(settings).model_validate_json(json.dumps(content))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("cuts", [[0.98], [0.02], [0.5, 0.98]])
 def test_a_rare_class_is_predicted_as_often_as_it_occurs(tmp_path, cuts):
@@ -48,6 +49,7 @@ def test_a_rare_class_is_predicted_as_often_as_it_occurs(tmp_path, cuts):
     assert errors.mean(axis=0).max() < 0.12
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("cuts", "refusals"), [([0.985], {3, 4}), ([0.015], {3, 4}), ([0.7], {0}), ([0.5, 0.9], {0})])
 def test_two_classes_are_not_predicted_if_the_noise_hides_the_rarer_total(tmp_path, cuts, refusals):

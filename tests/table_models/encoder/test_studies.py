@@ -201,6 +201,7 @@ def test_default_text_encoder_matches_transformers():
     assert embedding == pytest.approx(expected, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_copies_of_an_image_are_reported_and_stay_in_one_set(encoders, tmp_path):
     site = tmp_path / "north"
     for path in write_images(site, 30):

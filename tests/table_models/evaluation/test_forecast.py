@@ -25,6 +25,7 @@ def find_forecast(study):
     return [notice for notice in study.notices if notice.code == "no-evaluation"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("target", "rows", "has_score"),
     [

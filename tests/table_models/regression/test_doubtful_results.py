@@ -74,6 +74,7 @@ def test_a_sparse_input_is_not_said_to_be_constant():
     assert "is 0 in over 99.9" in join_notices(warn_of_sparse_inputs(table, rows, "data-doubt"))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("divisors", "named"), [((30.44, 1, 1), ["a"]), ((1, 1, 30.44), ["c"]), ((1, 2, 4), [])])
 def test_the_result_names_a_site_in_months(tmp_path, divisors, named):

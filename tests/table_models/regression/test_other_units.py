@@ -41,6 +41,7 @@ def draft(folder, sites, options, **scope):
     return draft_study(folder, sites, RegressionRequest(**options), target=target, **scope)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("sites", "factor"), [(3, 88.4), (3, 1 / 88.4), (2, 10), (20, 10)])
 def test_new_stops_until_the_unit_is_confirmed(tmp_path, sites, factor):
     *others, last = simulate(sites)
@@ -78,6 +79,7 @@ def test_a_local_run_stops_until_the_site_converts_its_unit(tmp_path):
     assert "another unit" not in run.summary.read_text()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("sites", "options", "factor"),
     [
@@ -116,6 +118,7 @@ def test_a_term_that_the_misread_input_confounds_is_withheld(tmp_path, options, 
     assert (terms["age"].estimate, terms["age"].withheld) == (None, NOT_ADJUSTED)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("sites", "options", "factor"),
     [(3, EXACT, 88.4), (3, EXACT, 1 / 88.4), (20, EXACT, 10), (3, {"bounds": (0, 5)}, 1 / 88.4)],

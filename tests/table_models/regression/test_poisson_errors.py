@@ -89,6 +89,7 @@ def test_a_private_draft_gets_robust_errors_if_it_starts_without_noise(tmp_path,
     assert (section.version, section.robust) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_noise_is_rarely_significant():
     rates = measure_rates("normal", sites=3, rows=300, studies=200)

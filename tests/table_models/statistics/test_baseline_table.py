@@ -115,7 +115,7 @@ def skewed_rows(count, generator):
     return columns_of(**labs, gains=gains, level=generator.normal(-3e5, 2e3, count), y=generator.random(count) < 0.4)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("row_count", "epsilon", "min_released_share"), [(300, 1.0, 0.0), (300, 4.0, 0.4), (2400, 4.0, 0.9)]

@@ -35,6 +35,7 @@ def measure(shape):
     return {part: summarise_means([trial for trial in trials if trial.part == part]) for part in ("all", "groups")}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("shape", ["costs", "debts", "mostly 0"])
 def test_long_tails_are_covered_overall_and_in_groups(shape):

@@ -117,6 +117,7 @@ def read_digits(learner, round_, total):
     return np.concatenate(decoded)
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("name", [*PROPOSED, *WRITTEN])
 def test_the_sum_over_blocks_is_the_sum_in_memory(study, source, name):
     settings = study(name)

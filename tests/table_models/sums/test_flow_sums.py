@@ -36,6 +36,7 @@ CELLS = [
 ]
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("name", STUDIES)
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])

@@ -51,6 +51,7 @@ def run_study(folder, model, privacy, rows=ORIGINAL_ROWS, at=-2, absent=(), mask
     return read_result(*read_bucket(federation.parent_bucket, "study"))
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize(

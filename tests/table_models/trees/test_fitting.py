@@ -26,6 +26,7 @@ def quality(model, rows):
     return metrics.get("r2", metrics.get("accuracy"))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("classes", [0, 2, pytest.param(4, marks=pytest.mark.slow)])
 def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
@@ -44,6 +45,7 @@ def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
     assert quality(model, test) > pooled.score(test_inputs, test.values["y"]) - 0.005
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("classes", [0, 2, 3])
 @pytest.mark.lengthy
 def test_model_is_independent_of_the_split_into_sites(classes):

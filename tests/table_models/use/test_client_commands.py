@@ -19,6 +19,7 @@ from tests.support.learners.table_studies import cli, run_predict
 pytestmark = pytest.mark.lengthy
 
 
+@pytest.mark.slow
 def test_client_run_saves_and_evaluates_without_torch(trained, tmp_path):
     done = without_torch("client", "run", deploy(trained(), tmp_path))
     saved = tmp_path / "models/study/model.safetensors"

@@ -31,6 +31,7 @@ CONVERSIONS = {
 }
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("conversion", CONVERSIONS)
 def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):

@@ -70,6 +70,7 @@ def test_curve_omits_a_tail_caused_by_noise(trained):
     assert 90 <= age.at[-1] < 150
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_only_a_count_is_drawn_at_whole_numbers(tmp_path, generator):
@@ -144,6 +145,7 @@ def test_too_few_rows_leave_only_local_plots(tmp_path):
     assert run.summary["exact_curves"]["roc"][-1] == [1, 1]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("target", ["binary", "multiclass", "regression"])
 def test_the_page_fits_a_phone_and_is_accessible(trained, show, target):  # noqa: F811

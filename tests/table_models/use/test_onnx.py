@@ -43,7 +43,7 @@ def personalize(run, target, folder):
     return file
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("model", "target"), [*EVERY_MODEL, *(("stack", target) for target in TARGETS)])
 def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model, target):

@@ -40,6 +40,7 @@ def local_client(run, folder):
     return folder / "a.toml"
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_personalize_writes_one_private_file_without_torch(trained, tmp_path):
     client = deploy(trained(), tmp_path)
@@ -66,6 +67,7 @@ def test_personalize_agrees_with_the_local_run(trained, tmp_path, monkeypatch):
         assert result["metrics"][model] == pytest.approx(in_run[model])
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore:.* of 600 values")
 @pytest.mark.parametrize("model", ["additive", "logistic"])
@@ -173,6 +175,7 @@ def test_baselines_include_marked_personalised_models(trained, model, has_baseli
         assert shows_notice == has_baselines
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_run_and_command_personalise_pytorch_models_alike(tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)

@@ -145,6 +145,7 @@ def test_a_site_with_one_class_gets_a_reason_instead_of_an_auc():
     assert figures["specificity_at_0.5"].value > 0.5
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("outcome", TABLES)
 def test_intervals_cover_the_noise_and_the_sampling(outcome):

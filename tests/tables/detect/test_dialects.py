@@ -151,6 +151,7 @@ def parse_cells(cells, settings):
     return np.column_stack(values_and_flags)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("settings", [{}, {"decimal": ","}, {"thousands": "", "missing": ("9", "yes")}])
 def test_cell_parses_the_same_in_any_context(settings):

@@ -66,6 +66,7 @@ def cap_resources():
     resource.setrlimit(resource.RLIMIT_CPU, (60, 60))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("file", ["blank.csv.gz", "notes.parquet"])
 def test_gigabytes_are_refused_under_a_cap(tmp_path, file):

@@ -178,12 +178,15 @@ def count_changes(folder, files, columns=COLUMNS, **declared):
 
 
 @pytest.mark.lengthy
-def test_only_the_documented_exports_change_other_rows(tmp_path):
-    changes = count_changes(tmp_path, WRITERS)
-    assert {case.file for case in changes} == WRITERS.keys()
+@pytest.mark.parametrize(
+    "files", [["rows.csv", "rows.parquet"], pytest.param(list(WRITERS), marks=pytest.mark.slow)], ids=["usual", "all"]
+)
+def test_only_the_documented_exports_change_other_rows(tmp_path, files):
+    changes = count_changes(tmp_path, files)
+    assert {case.file for case in changes} == set(files)
     causes = {case: next((name for name, holds in EXCEPTIONS.items() if holds(case)), None) for case in +changes}
     assert [case for case, cause in causes.items() if cause is None] == []
-    assert set(causes.values()) == EXCEPTIONS.keys()
+    assert set(causes.values()) == EXCEPTIONS.keys() or len(files) < len(WRITERS)
 
 
 @pytest.mark.lengthy

@@ -47,6 +47,7 @@ def read_levels(sites, table):
     return by_text
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @settings(max_examples=150)
 @given(st.lists(CODES_OF_SITE, min_size=1, max_size=3), st.sampled_from(["declared", "guessed", "target"]))

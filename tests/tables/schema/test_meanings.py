@@ -141,6 +141,7 @@ def test_an_impossible_event_is_refused(draft, target, message):
         draft(PredictionRequest(), Scope(target))
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("sizes", "reference"),

@@ -316,6 +316,7 @@ def test_a_table_without_rows_is_named(clinic: Path, run_cli: RunCli, lines: int
     assert f"hospital-b: no rows in {table}" in run_cli("run", "clinic/federation.toml")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("declared", [15000, 15])
 def test_row_count_mismatch_warns_before_training(clinic: Path, run_cli: RunCli, declared: int) -> None:

@@ -216,6 +216,7 @@ def limiting_files_to(size):
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("writer", REPEATABLE.values(), ids=REPEATABLE)
 def test_an_earlier_output_is_replaced_only_by_a_complete_one(office, tmp_path, writer):

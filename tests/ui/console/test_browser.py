@@ -82,6 +82,7 @@ def test_member_approves_and_scores_by_keyboard(browser, folders):  # noqa: F811
         assert [row["prediction"] for row in rows] == ["yes", "no"] * 15
 
 
+@pytest.mark.slow
 def test_the_coordinator_derives_and_stops_a_study_with_a_keyboard(browser, folders):  # noqa: F811
     folders.start()
     screen = {"viewport": {"width": PHONE, "height": 800}}

@@ -59,6 +59,7 @@ def withdraw(person):
     return click_twice(person, "Withdraw")
 
 
+@pytest.mark.slow
 def test_an_approval_survives_a_mistake_a_double_click_and_back(folders, member):
     folders.start()
     page = member.page
@@ -104,6 +105,7 @@ def test_a_review_that_was_never_checked_offers_its_checks(folders, member):
     assert "Data fit Yes" in member.click("Show the review")
 
 
+@pytest.mark.slow
 def test_a_withdrawn_study_shows_what_the_ledger_has(folders, member, office):
     start_approved(folders)
     folders.step(2)
@@ -125,6 +127,7 @@ def test_a_withdrawn_study_shows_what_the_ledger_has(folders, member, office):
     assert [study["state"] for study in read_json("studies", folders.file("alder"))["studies"]] == ["abandoned"]
 
 
+@pytest.mark.slow
 def test_a_study_that_a_member_left_before_its_start_was_not_declined(folders, member, office):
     folders.start()
     folders.approve("alder")
@@ -165,6 +168,7 @@ def test_a_stop_survives_a_double_click_and_back(folders, office):
     assert read_json("status", "--parent", folders.bucket.url)["finished"] == "stopped"
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("ending", "state"), [("stop", "Stopped"), ("withdraw", "Abandoned")])
 def test_a_round_that_lacks_shares_ends_at_once(browser, tmp_path, ending, state):
     clients = ["basel", "genoa", "lyon"]

@@ -44,6 +44,7 @@ def propose(office, hospitals):
     return read_settings(hospitals.store, office.page.inner_text("h1").removesuffix(" is proposed"))
 
 
+@pytest.mark.slow
 def test_every_number_of_a_new_study_takes_a_decimal_comma(office, hospitals):
     page = office.page
     begin(office, "Survival", event="died = yes", time="months")
@@ -67,6 +68,7 @@ def test_every_number_of_a_new_study_takes_a_decimal_comma(office, hospitals):
     assert settings.table.include["age"].below == 80.5
 
 
+@pytest.mark.slow
 def test_an_exact_baseline_table_lends_its_outcomes_but_not_its_criteria(office, hospitals):
     page = office.page
     begin(office, "Baseline table")
@@ -92,6 +94,7 @@ def test_an_exact_baseline_table_lends_its_outcomes_but_not_its_criteria(office,
     assert odds.outcome_required
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("link", "sentence"), [("Log", "Log link: effects multiply"), ("Identity", "Identity link")])
 def test_the_preview_and_the_review_state_the_link(browser, office, hospitals, link, sentence):
     begin(office, "Prediction", target="months")
@@ -132,6 +135,7 @@ def test_back_returns_to_the_filled_form_and_proposes_nothing_twice(office, hosp
     assert list_studies(hospitals.store, "cardio") == proposed
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("kind", "choices"),
     [

@@ -86,6 +86,7 @@ def download(person):
     return list(csv.DictReader(started.value.path().read_text().splitlines()))
 
 
+@pytest.mark.slow
 def test_a_case_takes_both_decimal_marks(member):
     _, risk = score_case(member, "22.5", "12.5")
     assert score_case(member, "22,5", "12,5")[1] == risk
@@ -95,6 +96,7 @@ def test_a_case_takes_both_decimal_marks(member):
     assert member.page.get_by_label("Age").input_value() == "22,500"
 
 
+@pytest.mark.slow
 def test_a_german_browser_reads_typed_numbers_alike(member, german_browser, hospitals):
     _, risk = score_case(member, "22.5", "12.5")
     with visiting(german_browser, hospitals.file("lyon"), locale="de-DE") as person:
@@ -122,6 +124,7 @@ def test_a_patients_values_stay_out_of_the_address_and_the_history(member):
     assert response.headers["cache-control"] == "no-store"
 
 
+@pytest.mark.slow
 def test_a_risk_names_its_horizon_on_the_page_and_in_the_download(member):
     risks = []
     for horizon in ("12", "24"):
@@ -141,6 +144,7 @@ def test_a_report_says_up_to_when_it_counts_events(member, hospitals):
     assert "had died = yes by months = 24." in member.open("studies/cardio.private")
 
 
+@pytest.mark.slow
 def test_an_upload_can_state_its_decimal_mark(member):
     _, risk = score_case(member, "61.25")
     ambiguous = b"id;age\n1;61,250\n2;70,125\n"
@@ -177,6 +181,7 @@ def test_an_upload_can_name_its_sheets(member, tmp_path):
     member.errors.clear()  # the browser has logged the refusal's status
 
 
+@pytest.mark.slow
 def test_too_many_rows_or_bytes_are_refused_on_the_consoles_page(member, tmp_path):
     limit = "The console takes up to 20 MB and 100,000 rows. fedbucket predict scores a file of any size."
     assert "up to 20 MB and 100,000 rows" in member.open(SCORING)

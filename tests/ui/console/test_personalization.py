@@ -19,6 +19,7 @@ def write_rows(folders, at_risk):
     (folders.root / "birch/rows.csv").write_text("\n".join(["smoker,sick", *rows]))
 
 
+@pytest.mark.slow
 def test_member_personalizes_and_scores_locally(tmp_path):
     folders = MemberFolders(tmp_path, clients=("birch",))
     write_rows(folders, at_risk="yes")

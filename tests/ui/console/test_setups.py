@@ -53,6 +53,7 @@ def approve(person, fingerprint):
     return person.click("Approve")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed: `make tools`")
 def test_a_member_decides_through_a_tls_proxy(browser, folders, tmp_path):
     folders.start()

@@ -108,6 +108,7 @@ def test_a_task_trains_as_with_the_models_own_loss(privacy):
     torch.testing.assert_close(trained.state_dict(), expected.state_dict())
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("epsilon", [4, None])
 def test_a_rehearsal_measures_the_logits(epsilon):
     def metrics(output, target):

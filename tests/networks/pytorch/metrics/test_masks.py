@@ -142,6 +142,7 @@ def test_a_script_shares_and_evaluates_masks(tmp_path, caplog):
     assert "groups of equal shape" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore")  # MONAI's own, and those about a model that has hardly been trained
 def test_the_guides_example_agrees_with_monai():

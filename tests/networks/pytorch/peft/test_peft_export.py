@@ -122,6 +122,7 @@ def assert_same_outputs(loaded, trained):
     )
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("kind", ON_THE_PUBLISHED_BASE)
 def test_adapter_loads_on_the_published_base_and_in_a_study(tmp_path, base, kind):
     task, trained, notes, result = train_and_export(tmp_path, base, ON_THE_PUBLISHED_BASE[kind])

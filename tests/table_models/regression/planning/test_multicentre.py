@@ -115,6 +115,7 @@ def plan_study(prepared, **changes):
     return plan_first_study(draft, "the draft", MEMBERS, StudyRequest("next", "Why?", changes))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("fields", [GLM, SURVIVAL])
 def test_the_default_adjusts_for_site(fields):
     adjusted = prepare(simulate(), **fields, site_effects=None)
@@ -146,6 +147,7 @@ def with_large_categories(frame):
     return frame.assign(x=[f"x{level}" for level in x_levels], z=[f"z{level}" for level in z_levels])
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("private", [False, True])
 @pytest.mark.parametrize("ridge", [0.0, 0.1])
 def test_a_site_level_input_leaves_the_other_estimates_adjusted(private, ridge):
@@ -388,7 +390,7 @@ def simulate_cluster_trial(rows=1500):
     return frame.assign(treated=(frame.site == "c").astype(int))
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("site_effects", [None, False, True])
 @pytest.mark.parametrize("private", [False, True])
 @pytest.mark.parametrize("fields", [*FAMILIES.values(), GLM | {"family": "poisson", "bounds": (0, 1)}])
@@ -413,6 +415,7 @@ def simulate_blurred_trial(blur):
     return frame
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("private", [False, True])
 @pytest.mark.parametrize("blur", ["few unsure", "many unsure", "crossover", "jitter"])
 def test_a_nearly_site_level_input_has_no_unadjusted_interval(blur, private):
@@ -447,6 +450,7 @@ def test_an_unadjusted_result_states_its_assumption():
     assert "varies within sites" in read_notices(result, "not-adjusted-for-site")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("codes", [["250.1", "401.9", "38.2"], ["250.10", "250.1", "401.9"], ["007", "120", "033"]])
 def test_the_advised_reference_is_a_level(codes):
     frame = simulate(200).assign(code=np.resize([codes[0], *codes], 600))

@@ -53,6 +53,7 @@ def test_forecast_follows_the_rows_where_the_formula_is_far_too_hopeful(tmp_path
     assert "many times wider" in formula
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("request_", "target"),
     [

@@ -74,6 +74,7 @@ def repeat_level_round(settings, folder, state):
     return kind.learner.advance(last, state, Total(total, 1e-9))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("version", [None, 3])
 def test_a_total_that_the_noise_hides_is_not_predicted(tmp_path, version):
     for model in fit_models(tmp_path, "extras", bound=20000, version=version):
@@ -82,6 +83,7 @@ def test_a_total_that_the_noise_hides_is_not_predicted(tmp_path, version):
         assert "cannot predict" in str(model.results["notices"])
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("version", [None, 3])
 def test_a_withheld_slope_alone_is_no_reason_to_refuse(tmp_path, version):
     for model in fit_models(tmp_path, "visits", bound=20, version=version):
@@ -95,6 +97,7 @@ def test_clipped_rows_with_high_counts_stay_in_the_total(tmp_path):
     assert ratios == pytest.approx([1] * 6, abs=0.13)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("options", [{}, {"exposure": "years"}, {"person": "patient"}], ids=str)
 def test_the_level_round_corrects_the_published_intercept(tmp_path, options):
     rows = ROWS.assign(patient=np.arange(len(ROWS)) % 999) if "person" in options else ROWS
@@ -148,6 +151,7 @@ def measure_rarer_total(model, target):
     return model.predict_proba(ROWS)[:, model.classes.index(str(rarer))].sum() / (ROWS[target] == rarer).sum()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("target", "tolerance"), [("died", 0.06), ("survived", 0.06), ("large", 0.15)])
 def test_a_logistic_model_predicts_the_total_of_its_rarer_class(tmp_path, target, tolerance):
     settings = draft_logistic(tmp_path, target)
@@ -155,6 +159,7 @@ def test_a_logistic_model_predicts_the_total_of_its_rarer_class(tmp_path, target
     assert ratios == pytest.approx([1] * 4, abs=tolerance)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("target", "shift"), [("died", -0.7), ("died", 0.5), ("survived", 0.7)])
 def test_the_level_round_corrects_a_logistic_intercept(tmp_path, target, shift):
     settings = draft_logistic(tmp_path, target)
@@ -165,6 +170,7 @@ def test_the_level_round_corrects_a_logistic_intercept(tmp_path, target, shift):
     assert measure_rarer_total(corrected, target) == pytest.approx(1, abs=0.06)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("persons", "predicts"), [(60, False), (3000, True)])
 def test_a_fit_that_clips_most_persons_does_not_predict(tmp_path, persons, predicts):
     rows = ROWS.assign(patient=np.arange(len(ROWS)) % persons)

@@ -54,6 +54,7 @@ def predict_mean(model):
     return model.predict(ROWS).mean()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("outcome", OPTIONS)
 def test_predictions_are_about_right_or_refused(tmp_path, outcome):
     refusals = 0
@@ -72,6 +73,7 @@ def test_predictions_are_about_right_or_refused(tmp_path, outcome):
     assert 0 < refusals < 10
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("outcome", OPTIONS)
 def test_a_determined_fit_always_predicts(tmp_path, outcome):
     for model in fit_models(tmp_path, outcome, levels="abc"):

@@ -35,6 +35,7 @@ def stays(family, version):
     return with_target_range(table, 0, 120), [rows]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("family", ["gaussian", "poisson"])
 def test_version_3_covers_the_effect_that_version_2_misses(family):

@@ -28,6 +28,7 @@ from tests.support.learners.private_regression import NOISE, fit, make_misspecif
 from tests.support.learners.regression import simulate_sites
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("kind", ["binomial", "gaussian", "poisson", "survival"])
 def test_intervals_cover_under_misspecification(kind):
@@ -41,6 +42,7 @@ def test_intervals_cover_under_misspecification(kind):
     assert summary.get("bands", 1) >= 0.9  # the coverage of the survival curves' confidence bands, if there are any
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_outliers_of_a_heavy_tail_are_not_clipped_away(monkeypatch):
     table, rows = make_misspecified("gaussian", 8000, spread=1.2)
@@ -88,6 +90,7 @@ def test_only_the_rare_level_loses_its_interval():
     assert {treated.standard_error, treated.low, treated.ratio_high, treated.p_value} == {None}
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_reference_level_with_three_events_gets_no_interval():
     table, rows = make_misspecified("binomial", 20_000, spread=0.3)

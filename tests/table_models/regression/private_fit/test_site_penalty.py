@@ -44,6 +44,7 @@ def find_term(estimates, name):
     return coefficient
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", ["logistic", "Poisson", "survival"])
 def test_no_interval_is_narrower_than_the_exact_one(tmp_path, kind):
     table, sites = load_model(UNEQUAL_SITES[f"{kind}, 20 sites"], tmp_path)
@@ -54,6 +55,7 @@ def test_no_interval_is_narrower_than_the_exact_one(tmp_path, kind):
     assert summary["coverage"] >= 0.9
 
 
+@pytest.mark.slow
 def test_a_stored_fit_without_the_penalty_warns(tmp_path):
     table, sites = load_model(UNEQUAL_SITES["logistic, 20 sites"], tmp_path)
     started = change_section(table, site_penalty=False)

@@ -70,6 +70,7 @@ def has_started_training(machine: ClientMachine) -> bool:
     return any(open_store(machine.state).list(keys.attempts("orchard", 0)))
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
     with queue(machine.folder / "azurite.log") as tickets:
@@ -107,6 +108,7 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
     assert len(attempts) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_sigterm_saves_a_checkpoint_and_the_retry_resumes(machine: ClientMachine) -> None:
     with execution(machine, seconds_per_step=0.1) as process:
@@ -156,6 +158,7 @@ def test_error_names_an_invalid_queue_url(machine: ClientMachine, capfd) -> None
     assert "Traceback" not in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_retry_fails_until_the_round_is_answered(machine):
     """A failed attempt blocks the round until `time_limit` has passed. Until then, a retry must not report success."""

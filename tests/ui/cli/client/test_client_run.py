@@ -320,6 +320,7 @@ def test_only_task_errors_delay_the_retry():
     assert exists(federation.parent_bucket, str(keys.Answer("orchard", "birch", 0)))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("number", "status", "at"),

@@ -81,6 +81,7 @@ def test_exact_regression_accounts_for_every_row(invoke, caplog):
     assert "Inclusion criteria not met" in Path("runs/s/report.html").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_local_pytorch_run_counts_its_rows(invoke):
     invoke("new", "s", "--from", "north.csv", "south.csv", "--target", "ill", "--model", "logistic")
     printed = invoke("run", "s/federation.toml", "--rounds", "1", "--out", "runs/s", "--verbose")

@@ -54,6 +54,7 @@ def test_names_of_censoring_flags():
     assert not may_flag_censoring("censoring", ["censored", "dead"])
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("kind", ["--input sex", "--validate-column risk --horizon 500"])
 @pytest.mark.parametrize(("level", "warnings"), [(0, 0), (1, 1)])
 def test_a_censoring_flag_needs_its_level(sites, kind, level, warnings):
@@ -183,6 +184,7 @@ def test_main_effects_state_where_they_apply_the_largest_first(sites):
     assert coefficients.applies_at.dropna().to_dict() == {"age": "sex = 0", "sex: 1": "age = 0"}
 
 
+@pytest.mark.slow
 def test_only_whole_numbers_get_whole_quantiles(sites):
     random = np.random.default_rng(0)
     for site in sites:

@@ -51,6 +51,7 @@ def labels_of(table):
 EXPECTED = (AGE, "years", "Death", "child/children")
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     "model",
@@ -104,6 +105,7 @@ def test_the_label_of_a_column_that_is_left_out_is_skipped():
     assert "sex" not in new("study", "--model", "glm", "--input", "age", "--label", "sex=Sex").columns
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("model", "main_input"),

@@ -79,6 +79,7 @@ def test_options_that_cannot_apply_write_nothing(tmp_path, options, status):
     assert not (tmp_path / "own").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_the_default_takes_100_masked_full_batch_steps_and_learns(tmp_path):
     invoke("new", tmp_path / "own")

@@ -113,6 +113,7 @@ def test_a_damaged_key_is_an_error_and_drops_no_masks(new):
         read_federation(file, {"rounds": 3})
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("model", ["additive", "glm"])
 @pytest.mark.parametrize("sites", [3, 11])
