@@ -53,7 +53,7 @@ def count_calls(act: Callable[[], object], federation: Federation) -> int:
     ],
     ids=["failed-and-redelivered", "noised-killed-redelivered", "killed-and-swept", "noised-failed-swept"],
 )
-@pytest.mark.sampled
+@pytest.mark.sampled(cases=1)
 def test_a_crash_at_any_call_of_a_run_changes_nothing(
     when: str, settings: FederationSettings, error: type[BaseException], redelivered: bool
 ):
@@ -257,6 +257,7 @@ SCENES = [
 ]
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("prepare", SCENES)

@@ -238,6 +238,7 @@ def test_ten_thousand_small_tensors_match_numpy():
         assert model_data == b"".join(parts)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("name", [name for name in BACKENDS if name != "memory"])
 def test_every_store_gives_the_same_bytes(name: str, tmp_path: Path):

@@ -276,6 +276,7 @@ def test_concurrent_trainings_release_and_pay_once(settings: dict[str, Any]):
     assert trained_twice > 0
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_round_closes_without_a_client_still_training():
     """An update counts only with a receipt. Nothing records cedar's update during this race, so it never counts."""

@@ -411,6 +411,7 @@ PLANS = {  # for each party: the data that the mocks lack, and the condition tha
 }
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.skipif(TERRAFORM is None, reason="needs terraform")
 @pytest.mark.parametrize("party", ["parent", "azure-parent", "lyon", "genoa"])

@@ -36,6 +36,7 @@ def run_with(study, local):
     return json.loads((study / "run/comparison.json").read_text())["federated"][""]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("model", ["additive", "logistic"])
 def test_test_file_needs_its_declaration(tmp_path, model, monkeypatch):
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)

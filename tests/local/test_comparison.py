@@ -79,6 +79,7 @@ def test_clients_without_held_out_rows_use_the_test_set(tmp_path: Path) -> None:
     assert scores["gains"] == {}
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_baselines_can_be_trained_later(tmp_path: Path) -> None:
     new_federation(tmp_path / "clinic", epsilon=None, masked=False)

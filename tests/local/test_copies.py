@@ -76,6 +76,7 @@ def inject_into_forks(clinic: Path, mark: Path, statement: str) -> None:
     task.write_text(task.read_text() + INJECTED_LOSS.format(mark=str(mark), statement=statement))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     "statement",
@@ -134,6 +135,7 @@ def test_no_fork_outlives_a_killed_process(clinic: Path, tmp_path: Path) -> None
     assert process.returncode == -signal.SIGKILL
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_multithreaded_task_hangs_no_fork(clinic: Path) -> None:
     with (clinic / "task.py").open("a") as task:

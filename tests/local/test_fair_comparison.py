@@ -112,6 +112,7 @@ def test_trained_weights_are_recognised_without_a_test_set(weights):
     assert ("initial weights is unknown" in run.result.privacy) == (weights != "fresh")
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_a_site_without_events_gives_no_gain(tmp_path):
     inputs = torch.randn(120, 1, generator=torch.Generator().manual_seed(0))

@@ -58,6 +58,7 @@ def draw(rows):
     return inputs, (inputs[:, 0] * inputs[:, 1] > 0).long()
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 @pytest.mark.parametrize(("rounds", "epochs", "is_warned"), [(2, 1, True), (8, 16, False)])

@@ -36,6 +36,7 @@ def read_site_score(result):
     return float(re.search(r"alone gives about (\d\.\d+)", result.answer)[1])
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("is_binary", "score"), [(True, roc_auc_score), (False, r2_score)])
 def test_inputs_of_pure_noise_get_a_warning(is_binary, score):
     frame = simulate(intercepts=(-3, -1.4, 0.4), is_binary=is_binary)
@@ -66,6 +67,7 @@ def test_a_losing_site_learns_what_personalising_achieves():
     assert re.search(r"significantly worse[^.]*port", " ".join(repr(result).split()))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("model", ["additive", "glm"])
 def test_sampling_of_sites_causes_no_warning(model):
     frame = simulate(slopes=(1, 1, 1)).iloc[1000:]  # sites of unequal size

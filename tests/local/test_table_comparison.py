@@ -93,6 +93,7 @@ def test_pytorch_table_model_gets_boosting_baselines(tmp_path):
     assert small["metrics"]["best_alone"] == small["metrics"]["alone"]  # 9 rows are too few for boosting
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("options", "is_marked"), [((), True), (("--no-privacy",), False)])
 def test_seeds_of_a_private_study_mark_their_exact_metrics(tmp_path, monkeypatch, options, is_marked):
     monkeypatch.chdir(tmp_path)

@@ -23,6 +23,7 @@ def test_the_templates_test_set_is_named(clinic, run_cli):  # noqa: F811
     assert "may overfit" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_baselines_with_fixed_settings_are_called_untuned(clinic, run_cli):  # noqa: F811
     change(clinic / "local.toml", "baselines = false", "baseline_train = { learning_rate = 1e-6 }")

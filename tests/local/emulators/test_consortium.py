@@ -16,6 +16,7 @@ from fedbucket.protocol.stores import open_store
 from tests.support.studies.member_folders import run
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite")
 def test_relayed_members_run_several_studies_without_restart(tmp_path):

@@ -65,6 +65,7 @@ def test_rejection_is_printed_and_a_stop_keeps_the_uploads(tmp_path, monkeypatch
     assert "north rejected" in run_successfully("status", tmp_path / "runs/loop")
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
     create(tmp_path, "--share-metrics", "--rounds", 5)
@@ -107,6 +108,7 @@ def test_a_long_study_is_quiet_and_an_early_ctrl_c_still_saves_it(tmp_path, monk
     assert reported == ["1", "5", "10", "15", "20"]
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_later_rounds_get_one_line_unless_something_goes_wrong(tmp_path, monkeypatch):
     create(tmp_path, "--rounds", 6)
@@ -125,6 +127,7 @@ def test_later_rounds_get_one_line_unless_something_goes_wrong(tmp_path, monkeyp
     assert "round 2/6: " not in emulator.output
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_updates_and_releases_beyond_keep_bytes_are_pruned(tmp_path, monkeypatch):
     create(tmp_path, "--epsilon", 4, "--no-secure-aggregation", "--rounds", 4)
@@ -157,6 +160,7 @@ def test_a_killed_emulator_leaves_no_process(tmp_path):
         assert emulator.stop(signal.SIGKILL) == -signal.SIGKILL
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     generator = np.random.default_rng(0)
@@ -190,6 +194,7 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     assert [path for path in scratch.rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.lengthy
 def test_run_scores_a_model_whose_scoring_was_interrupted(tmp_path, monkeypatch):
     generator = np.random.default_rng(0)

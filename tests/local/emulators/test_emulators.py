@@ -60,6 +60,7 @@ def test_emulator_ends_with_its_killed_parent(cloud: str) -> None:
     assert not is_answering(address)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("strict", [False, True])
 def test_missing_azurite_skips_or_fails_in_strict_mode(strict: bool) -> None:
@@ -96,6 +97,7 @@ def test_gcs_enforces_generations_under_a_race() -> None:
         assert request(url, "GET", "/storage/v1/b/bucket/o/a?generation=1") == 404  # the object has another generation
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("listener", ["absent", "failing"])
 @pytest.mark.parametrize("cloud", ["gcs", "azure"])
