@@ -55,8 +55,8 @@
 Each message states what was expected, what was found, and what to do.
 """
 
+import typing
 from collections.abc import Sequence
-from typing import Any
 
 from fedbucket.protocol.faults import Fault
 
@@ -191,7 +191,7 @@ class RequestError(SettingsError, TaskError):
 class OpenQuestions(RequestError):
     """A study cannot be drafted until options answer the `questions`, which `tables.schema.questions` defines."""
 
-    def __init__(self, field: str, problem: str, questions: Sequence[Any], message: str) -> None:
+    def __init__(self, field: str, problem: str, questions: Sequence[typing.Any], message: str) -> None:
         super().__init__(field, problem)
         self.questions = tuple(questions)
         self.args = (message,)
