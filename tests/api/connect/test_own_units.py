@@ -152,7 +152,7 @@ def test_scripts_are_scaled_in_a_consortium_without_a_named_loss(tmp_path):
 
     run_successfully("start", "--parent", members.bucket.url, "--from", "loop", "--name", "more", "--continue", "--yes")
     continued = members.bucket.read(str(keys.InitialModel("grove.more")))
-    assert "phase" not in layout.layout_of(continued).metadata
+    assert layout.layout_of(continued).metadata["phase"] == "first-histogram"  # and not "scales"
     assert layout.load(continued)["0.target_scaling.scale"].tolist() == final.weights["0.target_scaling.scale"].tolist()
 
 
