@@ -101,7 +101,8 @@ class LossProbe:
 
         Such a loss is 0 for the targets themselves, but not if they are shifted or doubled. It may ignore padding.
         """
-        scores, targets = find_scores(self.output), self.targets
+        scores = find_scores(self.output)
+        targets = self.targets
         if not isinstance(scores, Tensor) or not isinstance(targets, Tensor) or not scores.is_floating_point():
             return None
         if not scores.ndim or scores.squeeze().shape != targets.squeeze().shape:

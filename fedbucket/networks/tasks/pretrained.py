@@ -85,7 +85,8 @@ def may_be_fitted_alone(weights: Weights) -> bool:
     by_role = {name.rpartition(".")[2]: array for name, array in weights.items()}
     if len(weights) != 2 or by_role.keys() != {"weight", "bias"} or by_role["weight"].ndim < 2:
         return False
-    weight, bias = by_role["weight"], by_role["bias"]
+    weight = by_role["weight"]
+    bias = by_role["bias"]
     is_constant = not bias.any() or (bias.size > 1 and bias.min() == bias.max())
     return not is_constant and bool(max(np.abs(weight).max(), np.abs(bias).max()) > _ROUNDING * weight[0].size ** -0.5)
 
@@ -106,7 +107,8 @@ def _matches(name: str, pattern: str) -> bool:
 
 def _is_pretrained_by_itself(tensors: Weights, frozen: Collection[str], shows_training: bool) -> bool:
     by_role = {name.rpartition(".")[2]: array for name, array in tensors.items()}
-    weight, bias = by_role.get("weight"), by_role.get("bias")
+    weight = by_role.get("weight")
+    bias = by_role.get("bias")
     if set(tensors).issubset(frozen):
         return not _is_untouched(weight, bias)
     if weight is None:

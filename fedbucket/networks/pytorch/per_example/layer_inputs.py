@@ -182,7 +182,8 @@ class _LevelObserver(InputObserver):
             with self._layer.register_forward_hook(lambda _, __, own: self._outputs.append(own.detach().clone())):
                 yield
         finally:
-            self._recorded, self._outputs = {}, []
+            self._recorded = {}
+            self._outputs = []
 
     def record_targets(self, output: Any, targets: Any) -> None:
         parts = (*self._outputs, output, targets)
