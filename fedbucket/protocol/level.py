@@ -1,8 +1,10 @@
 """The *level rounds* that end a private regression, and move its output's bias until the predictions add up.
 
 Clipping shortens the large residuals, so a long-tailed total comes out too low. In the first level round, an example
-adds 1 to the bin of its residual's size, from which the coordinator chooses a *bound* B. In each later round, it splits
-its residual r between two knots, at B and at 3B. With t = (|r|/B − 1)/2, limited to [0, 1], it adds three numbers:
+adds its *slope* to the bin of its residual's size, and the rest of 1 to the last bin. The slope is that of its output
+in the bias: 1, less after a ReLU or a softplus, and 0 if it is unknown. The coordinator then chooses a *bound* B.
+In each later round, an example splits its residual r between two knots, at B and at 3B. With t = (|r|/B − 1)/2, limited
+to [0, 1], it adds three numbers:
 
     near = √0.9·(1 − t)·clip(r/B)      far = t·sign(r)      size = √0.1·(1 − t)·clip(|target|/B)
 
@@ -33,6 +35,7 @@ RESIDUAL_SUMS = 3
 
 _ROUND_SHARE = 0.05
 _MIN_ROUNDS = 2  # a shorter study has less noise in each round
+MIN_SLOPE = 0.15  # below it, a step in the bias can overshoot by far
 _CLEAR_FAR = 2.5  # standard deviations of the noise
 
 
@@ -41,13 +44,15 @@ class OutputLevel(Message):
 
     Attributes:
         bound: None until a histogram has shown the residuals' size.
+        slope: the examples' mean slope.
         near: the mean of the residuals' near part, plus the shift that each round's model already had.
         far, size: the means of the residuals' far part, and of the targets' clipped size.
         noise_sd: the standard deviation of the noise in `near`.
-        shift: by how much the output has been moved.
+        shift: by how much the mean output has been moved. The layer's own output has moved by shift/slope.
     """
 
     bound: Annotated[float, Field(ge=SMALLEST_RADIUS, le=LARGEST_RADIUS)] | None = None
+    slope: Annotated[float, Field(ge=MIN_SLOPE, le=1)] = 1.0
     rounds: Annotated[int, Field(ge=0)] = 0
     near: float = 0.0
     far: float = 0.0
@@ -58,15 +63,16 @@ class OutputLevel(Message):
     @property
     def clear_far(self) -> float:
         """The far part if it stands out from its noise, and otherwise 0."""
-        return self.far if abs(self.far) > _CLEAR_FAR * self._far_noise_sd else 0.0
+        return self.far if abs(self.far) > _CLEAR_FAR * self.far_noise_sd else 0.0
 
     @property
     def shift_noise_sd(self) -> float:
         """The standard deviation of the noise in the estimate of the shift."""
-        return sqrt(self.noise_sd**2 + (self._far_noise_sd**2 if self.clear_far else 0.0))
+        return sqrt(self.noise_sd**2 + (self.far_noise_sd**2 if self.clear_far else 0.0))
 
     @property
-    def _far_noise_sd(self) -> float:
+    def far_noise_sd(self) -> float:
+        """The standard deviation of the noise in `far`."""
         return FAR_KNOT * NEAR_WEIGHT * self.noise_sd
 
 

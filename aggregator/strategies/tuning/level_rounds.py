@@ -15,13 +15,13 @@ from fedbucket.aggregator.strategies.tuning.statistics import compute_mean_noise
 from fedbucket.protocol.added_scaling import TARGET_SCALING
 from fedbucket.protocol.centres import name_tensor
 from fedbucket.protocol.clipping import BIN_EXPONENTS
-from fedbucket.protocol.level import FAR_KNOT, LEVEL, NEAR_WEIGHT, SIZE_WEIGHT, Level, OutputLevel
+from fedbucket.protocol.level import FAR_KNOT, LEVEL, MIN_SLOPE, NEAR_WEIGHT, SIZE_WEIGHT, Level, OutputLevel
 from fedbucket.protocol.scales import StandardizeTensors
 from fedbucket.protocol.settings.private_score import count_training_rounds
 from fedbucket.protocol.weights.file import Piece, read_all
 
 _CLEAR_BIN = 5  # standard deviations of the noise
-_NOISE_SHARE = 0.06  # the intended noise in the shift, in typical residuals
+_NOISE_SHARE = 0.04  # the intended noise in the shift, in typical residuals
 _BOUND_LIMITS = (8, 200)  # in typical residuals
 
 
@@ -38,9 +38,9 @@ def plan_level_round(inputs: Inputs, level: Level, idle: Optimizer) -> Aggregati
         outputs = [add_sums(output, sums, noise_sd) for output, sums in zip(level.outputs, statistics, strict=True)]
     else:
         rounds_left = count_training_rounds(inputs.settings) - 1 - int(inputs.model.layout.metadata["round"])
-        outputs = [OutputLevel(bound=choose_bound(shares, noise_sd, rounds_left)) for shares in statistics]
+        outputs = [read_histogram(shares, noise_sd, rounds_left) for shares in statistics]
 
-    moves = np.array([new.shift - old.shift for new, old in zip(outputs, level.outputs, strict=True)])
+    moves = np.array([(new.shift - old.shift) / new.slope for new, old in zip(outputs, level.outputs, strict=True)])
     tensors = inputs.model.layout.tensors
     scale = StandardizeTensors.of(name_tensor(level.layer, TARGET_SCALING)).scale
     if scale in tensors:
@@ -51,13 +51,18 @@ def plan_level_round(inputs: Inputs, level: Level, idle: Optimizer) -> Aggregati
     return replace(stepped_mean(inputs, "examples", optimizer), metadata=metadata, takes_step=False)
 
 
-def choose_bound(shares: Values, noise_sd: float, rounds_left: int) -> float | None:
-    """Return the largest bound whose noise is small beside a typical residual; None if no bin stands out."""
-    clear_shares = np.where(shares >= _CLEAR_BIN * noise_sd, shares, 0.0)
-    if not clear_shares.any():
-        return None
-    typical = np.average(2.0 ** np.array(BIN_EXPONENTS), weights=clear_shares)
-    return round_figure(typical * np.clip(_NOISE_SHARE * math.sqrt(rounds_left) / noise_sd, *_BOUND_LIMITS))
+def read_histogram(shares: Values, noise_sd: float, rounds_left: int) -> OutputLevel:
+    """Return an output's slope, and the largest bound whose noise is small beside a typical residual.
+
+    The output gets no bound if no size stands out from the noise, or if the bias hardly moves it.
+    """
+    *clear_shares, unmoved_share = np.where(shares >= _CLEAR_BIN * noise_sd, shares, 0.0).tolist()
+    slope = 1 - unmoved_share
+    if not any(clear_shares) or slope < MIN_SLOPE:
+        return OutputLevel()
+    typical = np.average(2.0 ** np.array(BIN_EXPONENTS[:-1]), weights=clear_shares)
+    bound = typical * np.clip(_NOISE_SHARE * math.sqrt(rounds_left) / noise_sd, *_BOUND_LIMITS)
+    return OutputLevel(bound=round_figure(bound), slope=round_figure(slope))
 
 
 def add_sums(output: OutputLevel, sums: Values, noise_sd: float) -> OutputLevel:

@@ -88,13 +88,13 @@ def _count_columns(values: Values, centres: Values) -> Values:
 
 
 @np.errstate(all="ignore")
-def describe_residuals(level: Level, residuals: Values, targets: Values) -> Values:
+def describe_residuals(level: Level, residuals: Values, targets: Values, slopes: Values) -> Values:
     """Return each slot's vector of a level round (`protocol.level`): shape (slots, level.size).
 
     Args:
-        residuals, targets: shape (slots, outputs). An output adds nothing unless both are finite.
+        residuals, targets, slopes: shape (slots, outputs). Unless all are finite, an output has no slope and no sums.
     """
-    is_counted = np.isfinite(residuals) & np.isfinite(targets)
+    is_counted = np.isfinite(residuals) & np.isfinite(targets) & np.isfinite(slopes)
     if level.has_bounds:
         bounds = np.array([output.bound for output in level.outputs], dtype=np.float64)  # None becomes NaN
         is_counted &= np.isfinite(bounds)
@@ -103,9 +103,12 @@ def describe_residuals(level: Level, residuals: Values, targets: Values) -> Valu
         near = NEAR_WEIGHT * (1 - far_shares) * ratios.clip(-1, 1)
         sizes = SIZE_WEIGHT * (1 - far_shares) * (np.abs(targets - level.zero) / bounds).clip(max=1)
         vectors = np.stack([near, far_shares * np.sign(residuals), sizes], axis=-1)
+        vectors[~is_counted] = 0.0
     else:
-        vectors = np.eye(RESIDUAL_BINS)[np.searchsorted(BIN_EDGES, np.abs(residuals))]
-    return np.where(is_counted[..., None], vectors, 0.0).reshape(len(residuals), -1) / math.sqrt(len(level.outputs))
+        bins = np.eye(RESIDUAL_BINS)
+        weights = np.where(is_counted, slopes, 0.0).clip(0, 1)[..., None]
+        vectors = weights * bins[np.searchsorted(BIN_EDGES, np.abs(residuals))] + (1 - weights) * bins[-1]
+    return vectors.reshape(len(residuals), -1) / math.sqrt(len(level.outputs))
 
 
 def classify_sizes(look: FirstLook, parts: Sequence[Values]) -> Values:

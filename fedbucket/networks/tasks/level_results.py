@@ -12,7 +12,7 @@ from fedbucket.wording import format_compact, series
 LEVEL_SHIFTS = "level_shifts"  # a field of the results
 
 # Relative to the targets' mean size:
-_MAX_NOISE = 0.1  # twice this is a fifth
+_MAX_NOISE = 0.06  # three times this is still under a fifth
 _MAX_FAR_PART = 0.1
 
 _NOT_TO_BE_USED = "are not to be used: they can be far too low or too high."
@@ -59,11 +59,14 @@ def _find_doubt(output: OutputLevel) -> str | None:
     if not output.rounds:
         return (
             "Clipping shortens large residuals, and the study could not measure them. That needs enough examples and "
-            "rounds, fedbucket's own trainer, a squared error, and one last linear layer with a bias."
+            "rounds, fedbucket's own trainer, a squared error, and one last linear layer whose bias moves the "
+            "predictions directly."
         )
     size = output.size + abs(output.clear_far)
     if abs(output.clear_far) > _MAX_FAR_PART * size:
         return "Much of the total lies in a few residuals beyond the bound at which they were clipped."
     if output.shift_noise_sd > _MAX_NOISE * size:
         return "The noise hides the total."
+    if abs(output.far) > max(_MAX_FAR_PART * size, output.far_noise_sd):  # too uncertain to add, too large to ignore
+        return "The noise may hide a few large residuals with much of the total."
     return None

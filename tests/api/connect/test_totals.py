@@ -7,8 +7,9 @@ from torch import nn
 from torch.nn import functional
 
 import fedbucket
-from fedbucket.aggregator.strategies.tuning.level_rounds import add_sums, choose_bound
+from fedbucket.aggregator.strategies.tuning.level_rounds import add_sums, read_histogram
 from fedbucket.client.privacy.input_statistics import describe_residuals
+from fedbucket.networks.pytorch.scaling.observation import measure_slopes
 from fedbucket.networks.tasks.level_results import warn_of_totals
 from fedbucket.protocol.clipping import read_clipping
 from fedbucket.protocol.level import Level, OutputLevel, count_step_rounds, read_level
@@ -58,15 +59,17 @@ def test_a_model_that_cannot_be_moved_gets_a_warning_instead(tmp_path, build):
     assert "not to be used" in notice.sentence
 
 
-def imitate_rounds(targets, noise_sd):
-    """Return the level of a model that predicts 100, after five rounds whose noise happens to be 0."""
+def imitate_rounds(targets, noise_sd, own=100.0, after=torch.clone):
+    """Return the level of a model that predicts after(own), after five rounds whose noise happens to be 0."""
 
     def average(output):
+        moved = torch.zeros(len(targets), dtype=torch.float64) + own + output.shift / output.slope
+        columns = (targets - after(moved).numpy(), targets, measure_slopes(moved, after(moved)).numpy())
         level = Level(layer="", outputs=(output,))
-        return describe_residuals(level, targets[:, None] - 100 - output.shift, targets[:, None]).mean(axis=0)
+        return describe_residuals(level, *(column[:, None] for column in columns)).mean(axis=0)
 
-    output = OutputLevel(bound=choose_bound(average(OutputLevel()), noise_sd, rounds_left=4))
-    for _ in range(4):
+    output = read_histogram(average(OutputLevel()), noise_sd, rounds_left=4)
+    for _ in range(4 if output.bound else 0):
         output = add_sums(output, average(output), noise_sd)
     return Level(layer="", outputs=(output,))
 
@@ -91,6 +94,7 @@ def test_a_right_total_stays():
     ("targets", "noise_sd", "reason"),
     [
         (with_tail(0.01, 1e5), 0.005, "beyond the bound"),
+        (with_tail(0.005, 1e4), 0.005, "may hide a few"),
         (with_tail(0, 0), 0.1, "noise hides"),
         (with_tail(0, 0), 0.3, "could not measure"),
     ],
@@ -98,6 +102,35 @@ def test_a_right_total_stays():
 def test_a_doubtful_total_is_not_to_be_used(targets, noise_sd, reason):
     (notice,) = warn_of_totals(imitate_rounds(targets, noise_sd))
     assert reason in notice.detail
+
+
+def test_the_noise_of_rare_hospital_stays_hides_their_total():
+    output = OutputLevel(bound=11.2, rounds=4, near=0.001, far=-0.009, size=0.32, noise_sd=0.026)  # its total was 0.80
+    (notice,) = warn_of_totals(Level(layer="", outputs=(output,)))
+    assert "noise hides" in notice.detail
+
+
+STAYS = np.resize([0.0] * 7 + [1.0, 1.0, 2.0], 1000)
+OWN = torch.linspace(-2, 1, 1000)
+
+
+@pytest.mark.parametrize(
+    ("own", "after"), [(OWN, torch.relu), (OWN - 1, functional.softplus), (OWN, functional.leaky_relu)]
+)
+def test_a_total_is_restored_behind_an_activation(own, after):
+    assert after(own).mean() < 0.7 * STAYS.mean()
+    (output,) = imitate_rounds(STAYS, 0.001, own, after).outputs
+    assert after(own + output.shift / output.slope).mean() == pytest.approx(STAYS.mean(), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    "after", [torch.exp, torch.sigmoid, lambda own: 100 * own, lambda own: 100 * own.relu(), lambda own: own.abs() / 2]
+)
+def test_a_total_is_withheld_behind_any_other_function(after):
+    level = imitate_rounds(STAYS, 0.001, OWN, after)
+    (notice,) = warn_of_totals(level)
+    assert level.outputs[0].shift == 0
+    assert "could not measure" in notice.detail
 
 
 def draw_costs(rows=4000):

@@ -24,7 +24,7 @@ from fedbucket.client.privacy.input_statistics import (
 )
 from fedbucket.networks.pytorch.per_example.gradients import Gradient, Sums, Validity, linear_gradient
 from fedbucket.networks.pytorch.per_example.layer_hooks import Layer
-from fedbucket.networks.pytorch.scaling.observation import ColumnRecorder, Recorded, follows_layer
+from fedbucket.networks.pytorch.scaling.observation import ColumnRecorder, Recorded, measure_slopes
 from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery
 from fedbucket.protocol.centres import Centres
 from fedbucket.protocol.clipping import InputQuery
@@ -190,14 +190,13 @@ class _LevelObserver(InputObserver):
         is_one_row = all(isinstance(part, Tensor) and part.numel() == len(self._level.outputs) for part in parts)
         if len(self._outputs) == 1 and is_one_row:
             own, output, targets = (part.detach().reshape(-1).double() for part in parts)
-            residuals = torch.where(follows_layer(own, output), targets - output, torch.nan)
-            self._recorded[INPUTS] = torch.stack([residuals, targets])
+            self._recorded[INPUTS] = torch.stack([targets - output, targets, measure_slopes(own, output)])
 
     def describe(self, recorded: Recorded, slots: int, device: torch.device) -> list[Gradient]:
         if INPUTS not in recorded:
             return []
-        residuals, targets = to_values(recorded[INPUTS]).reshape(slots, 2, -1).swapaxes(0, 1)
-        return [_Vectors(torch.from_numpy(describe_residuals(self._level, residuals, targets)).to(device))]
+        parts = to_values(recorded[INPUTS]).reshape(slots, 3, -1).swapaxes(0, 1)
+        return [_Vectors(torch.from_numpy(describe_residuals(self._level, *parts)).to(device))]
 
 
 def list_columns(recorder: ColumnRecorder, recorded: Recorded, slots: int) -> list[Values]:

@@ -108,17 +108,16 @@ class ColumnRecorder:
         self._outputs = {}
 
 
-def follows_layer(own: Tensor, output: Tensor) -> Tensor:
-    """Return whether each of a model's outputs is a layer's `own`, perhaps after a ReLU or a softplus."""
-    return _is_direct(own, output) | ((output - functional.softplus(own)).abs() <= _ROUNDING * output)
+def measure_slopes(own: Tensor, output: Tensor) -> Tensor:
+    """Return the slope of each of a model's outputs in a layer's `own`; 0 unless it is that value or its softplus."""
+    return torch.where(output == own, 1.0, torch.where(_is_softplus(own, output), own.sigmoid(), 0.0))
 
 
-def _is_direct(own: Tensor, output: Tensor) -> Tensor:
-    return (output == own) | (output == own.relu())
+def _is_softplus(own: Tensor, output: Tensor) -> Tensor:
+    return (output - functional.softplus(own)).abs() <= _ROUNDING * output
 
 
 def _trace_back(own: Tensor, output: Tensor, targets: Tensor) -> Tensor:
-    """Return the layer's outputs that would give the targets; NaN unless the model's output `follows_layer`."""
-    before_softplus = targets + (-(-targets).expm1()).log()
-    values = torch.where(_is_direct(own, output), targets, before_softplus)
-    return torch.where(follows_layer(own, output), values, torch.nan)
+    """Return the layer's outputs that would give the targets; NaN unless at most a ReLU or a softplus follows it."""
+    before_softplus = torch.where(_is_softplus(own, output), targets + (-(-targets).expm1()).log(), torch.nan)
+    return torch.where((output == own) | (output == own.relu()), targets, before_softplus)

@@ -69,16 +69,31 @@ def test_the_first_round_counts_the_residuals_sizes():
     assert np.flatnonzero(upload_rows(build(), make_level(None), [[1, 2], [0, -8]])).tolist() == [24, 27]
 
 
-def test_an_output_that_the_bias_does_not_move_in_step_is_not_measured():
-    assert not upload_rows(build(nn.Sequential, nn.Sigmoid()), make_level(10.0), [[1, 3]]).any()
+@pytest.mark.parametrize(
+    ("after", "slopes"),
+    [
+        (nn.Identity(), 2),
+        (nn.ReLU(), 1),
+        (nn.Softplus(), 1 / (1 + math.exp(-2)) + 1 / (1 + math.exp(1))),
+        (nn.Sigmoid(), 0),
+        (nn.Hardtanh(), 1),
+    ],
+    ids=str,
+)
+def test_the_last_bin_counts_what_the_bias_does_not_move(after, slopes):
+    statistics = upload_rows(build(nn.Sequential, after), make_level(None), [[2, 3], [-1, 3]])
+    assert [statistics[:-1].sum(), statistics[-1]] == pytest.approx([slopes, 2 - slopes])
 
 
 @pytest.mark.parametrize("bounds", [(None,), (None, None), (1e-30,), (1.0, None), (1.0, 300.0), (1e30,)], ids=str)
 @pytest.mark.parametrize("zero", [0.0, 1e30])
-def test_no_values_exceed_the_bound(bounds, zero):
+@pytest.mark.parametrize("slope", [1.0, 0.3, 0.0])
+def test_no_values_exceed_the_bound(bounds, zero, slope):
     pairs = np.array(list(itertools.product([*EXTREMES, 1e308, *np.linspace(-4, 4, 33)], repeat=2)))
     residuals, targets = (np.repeat(column[:, None], len(bounds), axis=1) for column in pairs.T)
-    norms = np.linalg.norm(describe_residuals(make_level(*bounds, zero=zero), residuals, targets), axis=1)
+    level = make_level(*bounds, zero=zero)
+    slopes = [np.full_like(targets, slope), targets]  # the latter have all extremes
+    norms = np.array([np.linalg.norm(describe_residuals(level, residuals, targets, own), axis=1) for own in slopes])
     assert 0.7 < norms.max() <= 1 + 1e-15
 
 
@@ -97,6 +112,7 @@ def test_an_added_example_stays_within_the_bound(kind, bound, weight):
     "change",
     [
         *({"outputs": [{"bound": bound}]} for bound in (0.0, -1.0, 1e-31, 1e31, math.nan)),
+        {"outputs": [{"slope": 0.0}]},
         {"outputs": []},
         {"outputs": [{}, {}]},
         {"layer": "1"},
