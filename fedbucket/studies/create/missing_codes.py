@@ -122,4 +122,6 @@ class CodeDeclarations:
 
 def _is_likelier_missing(value: float, low: float, high: float) -> bool:
     """Return whether a value has a usual form, such as 9, −9 or 88, and does not just continue a scale."""
+    if max(value, low) < 0 and not f"{value:g}".startswith("-99"):  # other values are negative too
+        return False
     return (value == 9 or value in USUAL_CODES) and value not in (low - 1, high + 1)

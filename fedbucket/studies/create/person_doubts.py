@@ -32,11 +32,13 @@ from fedbucket.tables.schema.sites import Sites
 _INSTITUTION = re.compile(
     r"(?i)school|^sch_?id|class|universit|hospital|clinic|ward|cent(er|re)|site|firm|compan|store|team"
     r"|country|county|state|city|town|region|district|village|surgeon|doctor|physician|provider|nurse|teacher"
+    r"|^(org|dist|inst|unit)([\W_]|id$)"
 )
 _KIN = re.compile(r"(?i)(child|baby|infant|mother|father|resident|pupil|worker|player)[\W_]*(id|no|nr|code)")
+_HOUSEHOLD = re.compile(r"(?i)(.*[\W_])?(hh?|household)[\W_]*(id|no|nr)")  # a customer, or several persons
+_FULL_NAME = re.compile(r"[^\W\d][^\d\s]*( [^\d\s]+){1,3}")
 _PERSONAL = re.compile(r"(?i)sex|gender|male|race|ethnic|black|birth|educ|(^|[\W_])age")
 _MIN_VALUES = 10  # a column with fewer distinct values may well be a category
-_MIN_SERIAL_WIDTH = 6  # characters
 _USUAL_SHARE = 0.9  # of the values; the rest may be placeholders or typing errors
 _ATTRIBUTE_COLUMNS = 50  # attributes are sought among this many leading columns
 _COMPARED_ROWS = 20_000  # about; of larger files, the rows of some identifiers are compared
@@ -67,20 +69,22 @@ def _judge(sites: Sites, persons: Persons) -> tuple[str, list[Question]] | None:
     texts = max(sites.values(name), key=len)
     are_words = sum(re.search(r"\d", text) is None for text in texts) > len(texts) / 2  # such as school subjects
     is_named = bool(names_person(name) or BARE_ID.fullmatch(name) or _KIN.fullmatch(name))
-    has_id_name = is_named or _has_id_name(name)
     attributes = _find_attributes(sites, persons)
     if attributes and is_named and not are_words and len(texts) >= _MIN_VALUES and name not in sites.variables:
         return name, []
 
+    is_named = is_named or bool(_HOUSEHOLD.fullmatch(name))
+    are_names = _holds_full_names(sites, name)
+    are_words = are_words and not are_names
     personal = [other for other in attributes if _PERSONAL.search(other)]
     if not is_named and (are_words or _INSTITUTION.search(name)):  # products and schools have attributes too
         attributes = personal
-    elif not has_id_name:  # an amount determines its own logarithm
+    elif not (is_named or _has_id_name(name)):  # an amount determines its own logarithm
         attributes = personal or [other for other in attributes if max(map(len, sites.values(other))) <= _MIN_VALUES]
     if not attributes and not is_named:
         return None
     evidence = f"agree in {(personal or attributes)[0]!r}" if attributes else "share no attribute such as sex"
-    return "", [_ask(persons, f"which {evidence}", is_likely=bool(personal) or (has_id_name and not are_words))]
+    return "", [_ask(persons, f"which {evidence}", is_likely=bool(personal or is_named or are_names) and not are_words)]
 
 
 def warn_of_identifier(table: Table, sites: Sites) -> Iterator[Notice]:
@@ -106,8 +110,8 @@ def _ask(persons: Persons, evidence: str, *, is_likely: bool) -> Question:
 
 def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | None) -> list[Persons]:
     """Return the columns of identifiers that repeat, the likeliest person first."""
-    candidates = _select_by_form(sites, [name for name in names if _has_many_whole_values(sites, name)])
-    found = {name for name in candidates if _has_id_name(name)}
+    candidates = [name for name in names if _has_many_whole_values(sites, name)]
+    found = {name for name in candidates if _has_id_name(name) or _holds_full_names(sites, name)}
     if candidates:  # that search reads every column, so it takes one file
         found.update(repeat.column for repeat in find_repeats(_find_largest(sites), None, only=candidates))
     found.update(name for name in names if names_person(name) and _has_several_numbers(sites, name))
@@ -119,19 +123,6 @@ def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | Non
         return not BARE_ID.fullmatch(name), not _has_id_name(name), persons.count
 
     return sorted(dict.fromkeys(repeated), key=rank)
-
-
-def _select_by_form(sites: Sites, names: Sequence[str]) -> list[str]:
-    """Return the columns whose name, width or order suits identifiers. By their values alone, too many amounts pass."""
-    block = next(read_raw(_find_largest(sites), names), None) if names else None
-    selected = []
-    for name, cells in block.columns.items() if block else ():
-        texts, indices = cells.distinct()
-        is_grouped = np.count_nonzero(np.diff(indices)) * _USUAL_SHARE < len(texts)
-        is_long = sum(len(text) >= _MIN_SERIAL_WIDTH for text in texts) >= _USUAL_SHARE * len(texts)
-        if is_grouped or is_long or _has_id_name(name):
-            selected.append(name)
-    return selected
 
 
 def _find_attributes(sites: Sites, persons: Persons) -> list[str]:
@@ -168,6 +159,11 @@ def _read_groups(source: Source, persons: Persons, names: Sequence[str]) -> tupl
 
 def _has_id_name(name: str) -> bool:
     return has_identifier_name(name) or ends_in_id(name) or name.lower().endswith(("_no", " no", "_num"))
+
+
+def _holds_full_names(sites: Sites, name: str) -> bool:
+    texts = max(sites.values(name), key=len)
+    return sum(text[:1].isupper() and bool(_FULL_NAME.fullmatch(text)) for text in texts) >= _USUAL_SHARE * len(texts)
 
 
 def _has_many_whole_values(sites: Sites, name: str) -> bool:

@@ -16,13 +16,7 @@ from fedbucket.studies.create.file_labels import settle_labels, settle_outcome
 from fedbucket.studies.create.missing_codes import CodeDeclarations
 from fedbucket.studies.create.person_doubts import settle_person, warn_of_identifier
 from fedbucket.studies.create.trial_sites import TrialSites
-from fedbucket.studies.create.value_checks import (
-    add_class_rows,
-    add_typical_sizes,
-    ask_about_event,
-    ask_about_units,
-    flag_placeholders,
-)
+from fedbucket.studies.create.value_checks import add_class_rows, add_typical_sizes, ask_about_event, ask_about_units
 from fedbucket.table_models.proposals.labels import add_labels, describe_changed_units
 from fedbucket.table_models.proposals.request import ModelRequest, Scope, apply_answer
 from fedbucket.tables.checks.checking import Checked, check
@@ -70,7 +64,6 @@ def settle_schema(
     proposal = replace(proposal, notices=tuple(notices), model_codes=codes.list_model_codes(proposal.table))
     counts = list(checked.values())
     proposal = add_class_rows(add_typical_sizes(proposal, counts), counts)
-    proposal = flag_placeholders(proposal, sites, counts, settled=dict(scope.missing))
 
     likely_persons = {question.answers[0].value for question in questions}
     about_values = [*codes.ask(), *ask_about_units(proposal.table, sites, checked)]

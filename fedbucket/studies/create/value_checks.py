@@ -1,29 +1,25 @@
-"""Add what `fedbucket new --from` learns from all values of its files: typical sizes, classes and placeholders."""
+"""Add what `fedbucket new --from` learns from all values of its files: typical sizes, units and classes."""
 
-import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fedbucket.protocol.settings import Category, Numeric, Table
 from fedbucket.table_models.proposals.request import Scope
 from fedbucket.tables.checks.checking import Checked
-from fedbucket.tables.checks.coding_doubts import describe_placeholders
 from fedbucket.tables.checks.typical_sizes import (
     PERCENT_HINT,
     find_other_unit,
     format_size,
     may_be_fraction,
+    may_be_skewed,
     propose_typical_sizes,
 )
 from fedbucket.tables.schema.levels import ask_event, find_event
-from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts
+from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.wording import count, join_first_few
-
-_COUNT_NAME = re.compile(
-    r"(?i)(^|[\W_])(n|num|number|counts?|cases|events|deaths|births|visits|admissions|claims|population|pop)($|[\W_])"
-)
+from fedbucket.tables.schema.units import names_count
+from fedbucket.wording import count
 
 
 def add_typical_sizes(proposal: SchemaProposal, checked: Sequence[Checked]) -> SchemaProposal:
@@ -43,7 +39,7 @@ def ask_about_units(table: Table, sites: Sites, checked: Mapping[str, Checked]) 
         differing = find_other_unit(name, table, profiles)
         is_exposure = name in (table.exposure, table.exposure_column)
         is_counted_outcome = name == table.target and (table.family == "poisson" or table.exposure_column)
-        is_count = _COUNT_NAME.search(name) and all(profile.is_count for profile in profiles.values())
+        is_count = names_count(name) and all(profile.is_count for profile in profiles.values())
         evidence = None
         if differing:
             sizes = [f"{format_size(size)} in {place}" for place, size in differing.items()]
@@ -53,6 +49,8 @@ def ask_about_units(table: Table, sites: Sites, checked: Mapping[str, Checked]) 
             evidence = sites.describe_other_range(name, labels=checked)
         if evidence:
             answers = [Answer("no, so convert the file first"), Answer("yes", "same_units", name)]
+            if differing and may_be_skewed(differing, profiles):
+                answers.reverse()
             yield Question(name, f"{name!r} {evidence}. Do all sites use the same unit?", answers)
 
 
@@ -79,23 +77,6 @@ def add_class_rows(proposal: SchemaProposal, checked: Sequence[Checked]) -> Sche
     """Return the proposal with the size of each class, for the forecast of the evaluation."""
     class_rows = [sum(site.classes.get(level, 0) for site in checked) for level in proposal.table.classes]
     return replace(proposal, class_rows=class_rows)
-
-
-def flag_placeholders(
-    proposal: SchemaProposal, sites: Sites, checked: Sequence[Checked], settled: Collection[str]
-) -> SchemaProposal:
-    """Return the proposal with a doubt for each set of placeholders, which names the files that have it."""
-    files_by_doubt: dict[tuple[str, str], list[str]] = {}
-    for index, (label, source, site) in enumerate(zip(sites.labels, sites.sources, checked, strict=True)):
-        for name, profile in site.profiles.items():
-            usual_codes = sites.find_usual_codes(name, index)
-            doubt = describe_placeholders(name, proposal.table, profile, source.declared, usual_codes)
-            if doubt and name not in settled:
-                files_by_doubt.setdefault((name, doubt), []).append(label)
-    doubtful = proposal.doubtful
-    for (name, doubt), files in files_by_doubt.items():
-        doubtful = merge_doubts(doubtful, {name: f"{doubt} of the client.toml of {join_first_few(files)}"})
-    return replace(proposal, doubtful=doubtful)
 
 
 def list_differing_columns(proposal: SchemaProposal, sites: Sites) -> list[str]:

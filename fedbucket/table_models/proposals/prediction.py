@@ -23,7 +23,7 @@ from fedbucket.table_models.proposals.prediction_notices import (
     explain_target,
     judge_outliers,
     note_log_link,
-    require_plain_classes,
+    require_plain_target,
     warn_of_inputs,
 )
 from fedbucket.table_models.proposals.request import ModelRequest, Scope
@@ -140,8 +140,8 @@ class PredictionRequest(ModelRequest):
             raise RequestError(
                 "target", f"{proposal.table.target!r} {other_coding}. Otherwise, name its task", related=["task"]
             )
-        if task is None and not sites.is_category(proposal.table.target):
-            require_plain_classes(proposal.table)
+        if task is None and self.model != "linear" and not sites.is_category(proposal.table.target):
+            require_plain_target(proposal.table, sites)
         target_notes = () if other_coding else explain_target(proposal, scope)
         notices = (*target_notes, *link_notes, *warn_of_inputs(proposal, sites, requested))
         return replace(proposal, notices=notices)

@@ -13,15 +13,16 @@ from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.table_models.proposals.request import Scope
-from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
-from fedbucket.tables.schema.codes import find_numeric_codes
+from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME, names_time
+from fedbucket.tables.schema.codes import find_numeric_codes, names_codes
 from fedbucket.tables.schema.column_kinds import IDENTIFIER, MANY_CODES
 from fedbucket.tables.schema.persons import names_person
 from fedbucket.tables.schema.proposal import MIN_PERSONS, SchemaProposal
 from fedbucket.tables.schema.questions import Answer, Question, stop_for
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import measure_outlier_share
-from fedbucket.tables.schema.value_counts import count_numbers
+from fedbucket.tables.schema.units import names_count
+from fedbucket.tables.schema.value_counts import MAX_CLASSES, count_numbers
 from fedbucket.wording import percent, series
 
 # Shares of the target's total that a few huge values hold.
@@ -33,15 +34,23 @@ def _are_integers(levels: tuple[str, ...]) -> bool:
     return all(level.removeprefix("-").isdigit() for level in levels)
 
 
-def require_plain_classes(table: Table) -> None:
-    """Raise OpenQuestions if guessed classes are integers such as 6, 8 and 10, which no list of codes would have."""
-    if len(table.classes) <= 2 or not _are_integers(table.classes):
+def require_plain_target(table: Table, sites: Sites) -> None:
+    """Raise OpenQuestions if a target's integers, or its name, speak against the task that was guessed for it."""
+    name = table.target
+    numbers = sorted(set[float]().union(*count_numbers(sites, name)))
+    if not 2 < len(numbers) <= MAX_CLASSES or not all(number.is_integer() for number in numbers):
         return
-    numbers = sorted(map(int, table.classes))
-    if numbers[0] > 1 or numbers[-1] - numbers[0] >= len(numbers):
-        text = f"{table.target!r} has the values {series(list(map(str, numbers)))}. Are they numbers, or classes?"
-        answers = [Answer("numbers", "task", "regression"), Answer("classes", "task", "classification")]
-        raise stop_for([Question(table.target, text, answers)])
+    answers = [Answer("numbers", "task", "regression"), Answer("classes", "task", "classification")]
+    if names_codes(name):
+        is_plain = bool(table.classes)
+        answers.reverse()
+    else:
+        are_usual_codes = numbers[0] <= 1 and numbers[-1] - numbers[0] < len(numbers)  # unlike 6, 8 and 10
+        is_quantity = not are_usual_codes or names_time(name) or names_count(name)
+        is_plain = not (is_quantity and len(table.classes) > 2 and _are_integers(table.classes))
+    if not is_plain:
+        values = f"{len(numbers)} different integers from {numbers[0]:.0f} to {numbers[-1]:.0f}"
+        raise stop_for([Question(name, f"{name!r} has {values}. Are they numbers, or classes?", answers)])
 
 
 def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:

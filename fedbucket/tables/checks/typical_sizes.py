@@ -89,6 +89,14 @@ def find_other_unit(name: str, table: Table, profiles: Mapping[str, NumberProfil
     return {}
 
 
+def may_be_skewed(sizes: Mapping[str, float], profiles: Mapping[str, NumberProfile]) -> bool:
+    """Return whether each of two sites has values of the other's size, as with one unit and a skewed column."""
+    smaller, larger = sorted(sizes.values())
+    magnitudes = [[abs(value) for value in profiles[site].extremes if value] for site in sizes if site in profiles]
+    overlap = sum(min(values) <= smaller and larger <= max(values) for values in magnitudes) == 2
+    return overlap and larger < _SKEWED_FACTOR * smaller
+
+
 def may_be_fraction(size: float) -> bool:
     """Return whether a column of this size may hold the percent cells of a workbook."""
     return size <= _LARGEST_FRACTION

@@ -11,11 +11,20 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.value_counts import count_numbers
 
 _CODE_NAME = re.compile(r"(?i)(?<!of[ _])code_?\d*$")  # "ward_code", but not "lines_of_code"
+_GROUP_NAME = re.compile(
+    r"(?i)(.*[\W_])?(state|region|zone|district|county|country|city|site|cent(er|re)|inst|institution|hospital|clinic"
+    r"|ward|school|firm|sector|industry|occupation|department|type|class|category|group|cluster|label|id)"
+)
 _MIN_CODES = 8  # fewer distinct values are taken for codes only if the column's name says so
 _MIN_DIGITS = 3
 _ROWS_PER_CODE = 10  # unless the column's name suggests codes, each value needs this many rows on average
 _MAX_DENSITY = 0.25  # codes use less than this share of the possible values in their range; measurements use most
 _MAX_ROUND_SHARE = 0.7  # if a larger share of the values ends in 0, 5 or 9, they are probably prices or doses
+
+
+def names_codes(column: str) -> bool:
+    """Return whether a column's name suggests that its numbers stand for places, institutions or other groups."""
+    return names_code_system(column) or bool(_CODE_NAME.search(column) or _GROUP_NAME.fullmatch(column))
 
 
 def find_numeric_codes(sites: Sites, table: Table) -> dict[str, str]:

@@ -4,6 +4,7 @@ Real sites usually form a continuum. Another unit splits them into two groups wi
 values and their spread by about the same factor.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
@@ -16,6 +17,9 @@ _MIN_FACTOR = 1.5  # a mile has 1.6 kilometres
 _SPREAD_TOLERANCE = 2.0
 _UNMISTAKABLE_FACTOR = 20  # between the values of two groups; from here on, their spreads are not compared
 _DIVERSITY_POWER = 1.5  # on a log scale, the gap must be this many times as wide as each group
+_COUNT_NAME = re.compile(
+    r"(?i)(^|[\W_])(n|num|number|counts?|cases|events|deaths|births|visits|admissions|claims|population|pop)($|[\W_])"
+)
 
 
 class CentralRange(NamedTuple):
@@ -25,6 +29,11 @@ class CentralRange(NamedTuple):
     middle: float
     high: float
     file: str
+
+
+def names_count(column: str) -> bool:
+    """Return whether a column's name suggests a count, which has no unit."""
+    return _COUNT_NAME.search(column) is not None
 
 
 def find_central_range(numbers: Mapping[float, int], file: str) -> CentralRange:

@@ -118,8 +118,10 @@ class TestMissingCodes:
             (np.where(ROW % 20, 20 + ROW % 17, 99), ["--missing x=99", "--missing x="]),
             (np.select([ROW < 9, ROW < 18], [999, -9], 20 + ROW % 17), ["--missing x=-9,999", "--missing x=999"]),
             (np.where(ROW % 10, 500 + 6 * choose(np.arange(200)), 999), ["--missing x=999", "--missing x="]),
+            (np.where(ROW % 20, ROW % 37 - 13, -77), ["--missing x=", "--missing x=-77"]),
+            (np.where(ROW % 20, ROW % 37 - 13, -99), ["--missing x=-99", "--missing x="]),
         ],
-        ids=["censored", "change", "two nines", "beside nines", "nines inside"],
+        ids=["censored", "change", "two nines", "beside nines", "nines inside", "margin", "temperature"],
     )
     def test_a_doubtful_code_is_asked_about(self, values, flags):
         write_sites(x=values)
@@ -174,6 +176,21 @@ class TestMissingCodes:
         with pytest.raises(RequestError, match="missing: expected"):
             draft(missing=missing)
 
+    @pytest.mark.lengthy
+    def test_a_validated_model_reads_the_codes_as_missing(self):
+        bmi = choose(np.arange(180, 400) / 10, seed=2)
+        died = (bmi + choose(np.arange(-9, 9)) > 30).astype(int)
+        write_sites(died=died)
+        sites = {"north": "north.csv", "south": "south.csv"}
+        model = fedbucket.new(sites, target="died", **GLM).run(quiet=True)
+
+        def validate(code, **options):
+            write_sites(died=died, bmi=np.where(ROW % 10, bmi, code))
+            result = fedbucket.new(sites, validate=model, privacy=False, **options).run(quiet=True).result
+            return result.estimates.frame().set_index("term").estimate
+
+        pd.testing.assert_series_equal(validate(88, missing={"bmi": [88]}), validate(np.nan))
+
     def test_a_dictionary_takes_codes_and_asks_for_the_event(self):
         Path("codebook.csv").write_text("name,type,levels\nage,number,\nstroke,category,1=A; 2=B; 3=C\n")
         options = {"dictionary": "codebook.csv", "missing": {"stroke": [3], "age": [-9]}, **GLM}
@@ -200,6 +217,28 @@ class TestPersons:
         assert ask() == [[f"--person {name}", "--person ''"]]
         write_sites(**{name: ROW // 3, "sex": choose(["f", "m"])})
         assert draft().person is None
+
+    def test_an_identifier_needs_no_telling_name_or_order(self):
+        teacher = choose(np.arange(1, 61))
+        write_sites(prof=teacher, sex=self.SEX[::3][teacher])
+        assert ask() == [["--person prof", "--person ''"]]
+
+    def test_full_names_are_asked_about_only_with_an_attribute(self):
+        names = np.repeat([f"{first}na {last}berg" for first in "ABCDEFGHIÖ" for last in "ABCDEFGHIJ"], 3)
+        write_sites(champion=names, is_local=self.SEX == "f")
+        assert ask() == [["--person champion", "--person ''"]]
+        write_sites(champion=names)
+        assert draft().person is None
+
+    @pytest.mark.parametrize("name", ["hid", "panel.hhid", "household_id"])
+    def test_a_household_is_never_the_person_without_a_question(self, name):
+        for columns in ({}, {"sex": self.SEX}):
+            write_sites(**{name: ROW // 3}, **columns)
+            assert ask() == [[f"--person {name}", "--person ''"]]
+
+    def test_a_name_like_an_identifiers_does_not_make_a_person_likelier(self):
+        write_sites(fund_id=ROW // 3, is_private=self.SEX == "f")
+        assert ask() == [["--person ''", "--person fund_id"]]
 
     def test_a_schools_attribute_is_no_evidence(self):
         write_sites(school_id=ROW // 3, is_private=self.SEX == "f")
@@ -235,6 +274,18 @@ class TestTargets:
         write_sites(age=choose(values))
         assert ask(target="age") == [["--task regression", "--task classification"]]
         assert draft(target="age", task="classification").classes == tuple(map(str, values))
+
+    @pytest.mark.parametrize("name", ["week", "n_visits"])
+    def test_a_time_or_a_count_may_be_a_number(self, name):
+        write_sites(**{name: choose([0, 1, 2, 3])})
+        assert ask(target=name) == [["--task regression", "--task classification"]]
+
+    @pytest.mark.parametrize("name", ["Zone", "home_state", "ward_code"])
+    def test_many_integers_that_are_named_as_codes_may_be_classes(self, name):
+        write_sites(**{name: 1 + ROW % 12, "score": choose(np.arange(1, 13))})
+        assert ask(target=name) == [["--task classification", "--task regression"]]
+        assert len(draft(target=name, task="classification").classes) == 12
+        assert draft(target="score").task == "regression"
 
     def test_usual_codes_are_classes_without_a_question(self):
         write_sites(stage=choose([1, 2, 3]))
@@ -280,6 +331,14 @@ class TestInputs:
         write_sites(weight=weigh_in_pounds())
         assert ask() == [["--same-unit weight"]]
         assert draft(same_units=["weight"]).columns["weight"].same_unit
+
+    @pytest.mark.parametrize(("spread", "factor", "is_same"), [(0.3, 10, False), (2, 15, True), (2, 100, False)])
+    def test_one_unit_is_likelier_if_the_sites_values_overlap(self, spread, factor, is_same):
+        areas = np.random.default_rng(0).lognormal(5, spread, ROWS // 2)
+        write_sites(area=np.outer([1, factor], areas).ravel())
+        with pytest.raises(OpenQuestions) as stop:
+            draft()
+        assert (stop.value.questions[0].answers[0].field == "same_units") == is_same
 
     def test_counts_and_exposures_may_lie_apart(self):
         write_sites(falls=weigh_in_pounds(), years=weigh_in_pounds() / 7, n_beds=weigh_in_pounds() + 1)

@@ -327,7 +327,7 @@ def _find_doubts(sites: Sites, table: Table, rows: PooledRows, request: Regressi
     doubtful = merge_doubts(_describe_codes(sites, table), file_survey.describe_incomplete_rows(table, rows))
     # Check the time, exposure and count columns here. The generic `propose` may have ignored them without a check.
     for name in table.non_negative:
-        for doubt in [*sites.list_time_doubts(name), *sites.list_missing_codes(name)]:
+        for doubt in sites.list_time_doubts(name):
             doubtful = merge_doubts(doubtful, {name: doubt})
     if request.private:
         doubtful = merge_doubts(doubtful, file_survey.describe_loose_bounds(table, rows))
