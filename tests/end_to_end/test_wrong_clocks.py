@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from fedbucket.aggregator.diagnostics.study_view import study_status
 from fedbucket.client.consortium import relay
 from fedbucket.protocol import keys
 from fedbucket.protocol.clock_readings import DAY, HOUR
@@ -15,14 +16,14 @@ from tests.support.studies.consortium import MASKED, Consortium
 STUDY = "grove.first"
 
 
-def start_in_folders():
+def start_in_folders(*approving):
     """Return a consortium whose stores, like folders, have only the machines' clock, and its approved study."""
     consortium = Consortium()
     consortium.bucket.url = "file:///shared"
     consortium.states["alder"].url = "file:///state"
     consortium.approvals["alder"].url = "file:///approvals"
     settings = consortium.start(**MASKED)
-    consortium.approve(settings)
+    consortium.approve(settings, *approving)
     return consortium, settings
 
 
@@ -63,6 +64,42 @@ def test_site_leaves_after_a_day_of_polls_and_sends_nothing():
     assert not has_key(consortium)
     assert exists(consortium.bucket, str(keys.Departure(STUDY, "alder")))
     assert consortium.charged_rounds(settings)["alder"] == [0]
+
+
+def approve_after_an_expiry():
+    """Return a study whose last approvals arrive an hour after alder's has expired. Only the parent has polled."""
+    consortium, settings = start_in_folders("birch")
+    consortium.approve(settings, "alder", expires_at=int(consortium.clock() + HOUR))
+    consortium.settle()
+    consortium.offline.add("alder")
+    consortium.approve(settings, "cedar")
+    consortium.clock.advance(2 * HOUR)
+    relay.send_heartbeats(consortium.member("alder"))
+    consortium.settle()
+    consortium.offline.clear()
+    return consortium, settings
+
+
+def test_an_expired_approval_starts_no_study():
+    consortium, settings = approve_after_an_expiry()
+    status = study_status(consortium.bucket, settings)
+    assert status.waiting
+    assert [standing.state for standing in status.decisions] == ["expired", "approved", "approved"]
+    with pytest.raises(ExpiryUnconfirmed, match=r"\d\d:\d\d UTC by this machine's clock, which shows .* UTC"):
+        relay.prepare_study(consortium.member("alder"), STUDY)
+    for _ in range(25):
+        poll_ahead(consortium, 0)
+        consortium.clock.advance(HOUR)
+    consortium.settle()
+    assert consortium.ending(settings) == ("declined", 0)
+    assert not any(consortium.charged_rounds(settings).values())
+    consortium.assert_clean()
+
+
+def test_an_expiry_by_a_wrong_clock_only_delays_the_start():
+    consortium, settings = approve_after_an_expiry()
+    consortium.settle(after=-2 * HOUR)
+    assert consortium.ending(settings) == ("rounds", 3)
 
 
 def test_cloud_time_does_not_extend_an_approval():

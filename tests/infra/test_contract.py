@@ -108,7 +108,11 @@ KEYS += [
         keys.Origin(study),
         keys.InitialModel(study),
         keys.Opening(study),
-        *(kind(study, client) for kind in (keys.Decision, keys.Departure) for client in (CLIENT, "hospital-ab")),
+        *(
+            kind(study, client)
+            for kind in (keys.Decision, keys.Expiry, keys.Departure)
+            for client in (CLIENT, "hospital-ab")
+        ),
         keys.Approval(study),
         keys.Revocation(study),
         keys.OtherPersons(study),
@@ -182,7 +186,7 @@ def is_own_update(key: str) -> bool:
     match keys.parse(key):
         case keys.Answer(federation, client, _, _) | keys.UnmaskAnswer(federation, client, _):
             return federation in GRANTED and client == CLIENT
-        case keys.Decision(federation, client) | keys.Departure(federation, client):
+        case keys.Decision(federation, client) | keys.Expiry(federation, client) | keys.Departure(federation, client):
             return federation in STUDIES and client == CLIENT
         case keys.Announcement(federation, client, _):
             return federation in GRANTED and client == CLIENT
@@ -364,7 +368,7 @@ def test_event_grid_passes_only_triggering_keys(contract, side, kinds):
         if passes:
             passed.add(type(keys.parse(key)))
     # An offer, an announcement or an invalid key (NoneType) may end like an answer. The handler ignores them.
-    assert passed - {type(None), keys.Offer, keys.Dictionary, keys.Codes, keys.Announcement} == set(kinds)
+    assert passed - {type(None), keys.Offer, keys.Dictionary, keys.Codes, keys.Announcement, keys.Expiry} == set(kinds)
     assert not f"/blobServices/default/containers/another/blobs/{KEYS[0]}".startswith(filters["begins_with"])
 
 

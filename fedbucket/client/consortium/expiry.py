@@ -6,7 +6,6 @@ until it has lasted through a day of polls. The time of the parent bucket is nev
 """
 
 from contextlib import suppress
-from datetime import UTC, datetime
 from functools import partial
 
 from fedbucket.client.consortium.member import Member
@@ -14,6 +13,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.clock_readings import DAY, ClockLog
 from fedbucket.protocol.errors import ExpiryUnconfirmed, NotFound
 from fedbucket.protocol.outages import is_folder
+from fedbucket.wording import format_time
 
 
 def is_expiry_confirmed(member: Member, federation: str, expires_at: int) -> bool:
@@ -37,9 +37,10 @@ def require_unexpired(member: Member, federation: str, expires_at: int) -> None:
     now = member.clock()
     if now >= expires_at:
         raise ExpiryUnconfirmed(
-            f"the approval of {federation} expired on {_format_day(expires_at)} by this machine's clock, which shows "
-            f"{_format_day(now)}, so nothing is sent. If the clock is wrong, correct it and the study continues. "
-            f"Otherwise {member.id} leaves the study after a day of polls, or at once with `fedbucket withdraw`"
+            f"the approval of {federation} expired on {format_time(expires_at)} by this machine's clock, which shows "
+            f"{format_time(now)}, so nothing is sent. If the clock is wrong, correct it and the study continues. "
+            f"Otherwise {member.id} leaves the study, and frees any reserved budget, after a day of polls, or at once "
+            "with `fedbucket withdraw`"
         )
 
 
@@ -54,7 +55,3 @@ def _has_expired_in_cloud(member: Member, federation: str, expires_at: int) -> b
 def _open_log(member: Member, federation: str) -> ClockLog:
     prefix = keys.ExpiryReading.prefix(federation=federation)
     return ClockLog(member.state, prefix, partial(keys.ExpiryReading, federation))
-
-
-def _format_day(time: float) -> str:
-    return f"{datetime.fromtimestamp(time, UTC):%Y-%m-%d}"

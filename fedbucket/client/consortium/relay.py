@@ -49,6 +49,7 @@ from fedbucket.protocol.consortium.records import (
     Decision,
     DeclineCode,
     Departure,
+    Expiry,
     Opening,
     list_member_lists,
     list_studies,
@@ -283,7 +284,7 @@ def _relay_decision(
     member: Member, settings: FederationSettings, approval: Approval, on_ready: Callable[[], None]
 ) -> None:
     """Send a person's decision on a waiting study, and record the table that the approval holds for."""
-    decision = _send_decision(member, settings.name, partial(_decide, member, settings, approval))
+    decision = _send_decision(member, approval, partial(_decide, member, settings, approval))
     if decision is not None and decision.answer == "ready":
         on_ready()
     if not has_ended(member, settings.name):
@@ -315,7 +316,7 @@ def _relay_refusal(member: Member, federation: str) -> bool:
         return False
     if opening is None and approval.answer != "ready":
         check_approval_is_own(member, federation, approval)
-        _send_decision(member, federation, partial(_sign_decision, member, approval, approval.answer))
+        _send_decision(member, approval, partial(_sign_decision, member, approval, approval.answer))
         return True
     return _send_departure_if_left(member, federation, approval)
 
@@ -379,11 +380,12 @@ def clean_up(member: Member) -> bool:
     return has_key or has_reservation
 
 
-def _send_decision(member: Member, federation: str, decide: Callable[[], Decision]) -> Decision | None:
+def _send_decision(member: Member, approval: Approval, decide: Callable[[], Decision]) -> Decision | None:
     """Upload and return the client's signed decision; None if the parent already has it.
 
     The decision is first stored in private state, so that every attempt uploads the same decision.
     """
+    federation = approval.federation
     parent = member.open_parent(federation)
     upload_key = str(keys.Decision(federation, member.id))
     if exists(parent, upload_key):
@@ -394,6 +396,8 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
     decision = Decision.from_bytes(member.state.read(state_key), state_key)
     if decision.client != member.id:
         raise ConsentRefused(f"{member.state.url} is the private state of {decision.client}: give each site its own")
+    if decision.answer == "ready":  # first, so that the parent never sees an approval without its end
+        _create_once(parent, str(keys.Expiry(federation, member.id)), Expiry(expires_at=approval.expires_at).to_bytes())
     _create_once(parent, upload_key, decision.to_bytes())
     log.info("%s: sent the decision: %s", federation, decision.answer)
     return decision

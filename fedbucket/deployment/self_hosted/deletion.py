@@ -32,6 +32,7 @@ _KEPT_RECORDS = (
     keys.Finished,
     keys.Deleted,
     keys.Decision,
+    keys.Expiry,
     keys.Departure,
 )
 

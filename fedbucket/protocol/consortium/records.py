@@ -121,6 +121,12 @@ class Decision(Message):
         return "\n".join(["fedbucket/1 decision", *fields]).encode()
 
 
+class Expiry(Message):
+    """`updates/C/probe-.expiry.unmask.json`: when a client's approval ends, in seconds since 1970."""
+
+    expires_at: int
+
+
 class Departure(Message):
     """`updates/C/study.departure.json`: a client's notice that it leaves a study that it had approved."""
 

@@ -79,6 +79,15 @@ class Decision(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class Expiry(BaseKey):
+    """When a client's approval ends. Like a `Dictionary`, it is named like a probe."""
+
+    pattern = "{federation}/updates/{client}/probe-.expiry.unmask.json"
+    federation: str
+    client: str
+
+
+@dataclass(frozen=True, order=True)
 class Departure(BaseKey):
     """A client's notice that it leaves a study that it had approved."""
 
@@ -325,6 +334,7 @@ ConsortiumKey = (
     | Origin
     | Opening
     | Decision
+    | Expiry
     | Departure
     | Approval
     | Revocation

@@ -12,8 +12,9 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.studies.approve.review import Review
 from fedbucket.studies.approve.review_notices import list_review_notices, warn_of_custom_code
-from fedbucket.studies.approve.review_text import describe_decision, format_time, list_sections
+from fedbucket.studies.approve.review_text import describe_decision, list_sections
 from fedbucket.studies.approve.study_text import describe_coordinator, describe_study
+from fedbucket.wording import format_time
 
 # Maps a text's maximum length in characters to the largest font size, in points, that fits it on one A4 or Letter page.
 _FONT_SIZES = {2700: 9.5, 3700: 8.5}

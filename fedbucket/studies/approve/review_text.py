@@ -6,7 +6,6 @@ The terminal and the *sheet*, a printable page for the data protection officer, 
 import sys
 from collections.abc import Iterator
 from dataclasses import asdict
-from datetime import UTC, datetime
 from typing import Any
 
 from fedbucket.client.ledger.without_dp import describe_without_dp
@@ -20,7 +19,7 @@ from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_
 from fedbucket.studies.members.table_review import describe_table, table_json
 from fedbucket.studies.propose.changes import describe_changes, find_changes
 from fedbucket.studies.propose.protection import list_weakenings
-from fedbucket.wording import capitalize_first, join_first_few
+from fedbucket.wording import capitalize_first, format_time, join_first_few
 
 _DATA_VERDICTS = {
     "fits": "The local data fit the study's schema.",
@@ -132,11 +131,6 @@ def describe_decision(review: Review) -> str:
     elif review.decision == "expired":
         ending += f" on {format_time(approval.expires_at)}"
     return f"{ending}. The approval was given{extent} {by_whom_and_when}."
-
-
-def format_time(seconds: float) -> str:
-    """Return seconds since 1970 as a date and time in UTC."""
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def review_json(review: Review) -> dict[str, Any]:

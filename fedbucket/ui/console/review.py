@@ -20,11 +20,12 @@ from fedbucket.studies.approve.local_checks import run_local_checks
 from fedbucket.studies.approve.review import Review, read_review, review_study
 from fedbucket.studies.approve.review_sheet import write_sheet
 from fedbucket.studies.approve.review_summary import summarize_review
-from fedbucket.studies.approve.review_text import describe_decision, format_time, list_sections
+from fedbucket.studies.approve.review_text import describe_decision, list_sections
 from fedbucket.studies.members.member_access import is_waiting, open_member, refresh_study, study_store
 from fedbucket.ui.console.mistakes import describe_mistake
 from fedbucket.ui.console.pages import current_party, read_field, render, see_page, show_document
 from fedbucket.ui.console.typed_numbers import format_number, parse_positive
+from fedbucket.wording import format_time
 
 pages = Blueprint("review", __name__)
 

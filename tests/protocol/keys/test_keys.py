@@ -80,6 +80,7 @@ KINDS: dict[type[Key], st.SearchStrategy[Key]] = {
     keys.SigningKey: st.builds(keys.SigningKey, folders),
     keys.Proposal: st.builds(keys.Proposal, folders, identifiers),
     keys.Decision: st.builds(keys.Decision, federations, identifiers),
+    keys.Expiry: st.builds(keys.Expiry, federations, identifiers),
     keys.Departure: st.builds(keys.Departure, federations, identifiers),
     **{
         kind: st.builds(kind, federations)
@@ -147,6 +148,7 @@ EXAMPLES = {
     "cardio/public/readmission/initial.safetensors": keys.InitialModel("cardio.readmission"),
     "cardio/public/readmission/opening.json": keys.Opening("cardio.readmission"),
     "cardio/updates/hospital-a/readmission/study.decision.json": keys.Decision("cardio.readmission", "hospital-a"),
+    "cardio/updates/hospital-a/readmission/probe-.expiry.unmask.json": keys.Expiry("cardio.readmission", "hospital-a"),
     "cardio/updates/hospital-a/readmission/study.departure.json": keys.Departure("cardio.readmission", "hospital-a"),
     "cardio/approvals/readmission/approval.json": keys.Approval("cardio.readmission"),
     "cardio/approvals/readmission/revocation.json": keys.Revocation("cardio.readmission"),

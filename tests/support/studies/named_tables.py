@@ -126,8 +126,9 @@ class Network:
         return float(eligible)
 
     def uploads(self, name):
-        """Return the keys of the member's uploads to a study, except study.decision.json and study.departure.json."""
-        return [info.key for info in self.bucket.list(keys.updates(f"one.{name}", "hill")) if "study." not in info.key]
+        """Return the keys of the member's uploads to a study, except the records of its decision and departure."""
+        uploads = [info.key for info in self.bucket.list(keys.updates(f"one.{name}", "hill"))]
+        return [key for key in uploads if not isinstance(keys.parse(key), keys.Decision | keys.Expiry | keys.Departure)]
 
     def charged(self, dataset="data"):
         """Return the names of the studies that have charges in a ledger."""
