@@ -112,7 +112,9 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
         for point in results.curves:
             bands.append(point.low <= _read_survival(curves[point.group], point.time) <= point.high)
         for group, time in exact_medians.items():
-            median = find_median([point for point in results.curves if point.group == group])
+            median = find_median(
+                [point for point in results.curves if point.group == group], results.curve_rows.get(group)
+            )
             if median.time is not None:
                 high = median.high or np.inf  # the interval may have no upper end
                 medians.append(median.low <= time <= high)

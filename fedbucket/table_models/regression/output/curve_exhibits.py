@@ -33,7 +33,7 @@ _ZOOM_THRESHOLD = 0.8  # if no band falls below this survival, the vertical axis
 _ZOOMED_BOTTOM = 0.75
 _MEDIAN_NOTE = (
     "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
-    "crosses one half. A curve that ends above one half gives no median, which may then be any later time."
+    "crosses one half. No median is given if the curve ends above one half, or if follow-up may end before it crosses."
 )
 
 
@@ -52,6 +52,11 @@ class Curves:
         for point in self.estimates.curves:
             groups.setdefault(point.group, []).append(point)
         return groups
+
+    @cached_property
+    def medians(self) -> dict[str, MedianSurvival]:
+        """Each curve's median."""
+        return {group: find_median(curve, self.estimates.curve_rows.get(group)) for group, curve in self.groups.items()}
 
     @property
     def unit(self) -> str | None:
@@ -154,8 +159,8 @@ class Curves:
             notes = (f"{NOT_GIVEN}: the curve has ended.", *notes)
 
         medians = []
-        for curve in self.groups.values():
-            medians += [_format_median(find_median(curve), end=curve[-1].time), ""]  # the column "At risk" stays empty
+        for group, curve in self.groups.items():
+            medians += [_format_median(self.medians[group], curve[-1]), ""]  # the column "At risk" stays empty
         rows.append(Row("Median time", tuple(medians), is_strong=True))
         notes = (_MEDIAN_NOTE, *notes)
         return Table("survival", "Unadjusted event-free survival over time", tuple(head), tuple(rows), notes)
@@ -164,16 +169,22 @@ class Curves:
     def median_data(self) -> DataTable:
         """Each group's median survival time, unrounded."""
         columns = ["group", "median", "low", "high", "curve_end"]
-        rows = [[group, *find_median(curve), curve[-1].time] for group, curve in self.groups.items()]
+        rows = [[group, *self.medians[group], curve[-1].time] for group, curve in self.groups.items()]
         return DataTable("median-survival", columns, rows)
 
     def list_notices(self) -> Iterator[Notice]:
         """Warn if a curve's early end hides its median, or puts the answer before the requested horizon."""
         cause = f"Too few {self.names.nouns} remain at risk, or follow-up ends within the grid's next step."
         for group, curve in self.groups.items():
-            if curve[-1].time < self.survival.grid[-1] and find_median(curve).time is None:
-                subject = f" with {self.names.condition(self.survival.group, group)}" if self.survival.group else ""
-                end = f"{format_compact(curve[-1].time)} {self.unit or ''}".rstrip()
+            if self.medians[group].time is not None:
+                continue
+            subject = f" with {self.names.condition(self.survival.group, group)}" if self.survival.group else ""
+            end = f"{format_compact(curve[-1].time)} {self.unit or ''}".rstrip()
+            if curve[-1].survival <= 0.5:
+                sentence = f"The median{subject} is not known, because follow-up may end before {end}."
+                reason = "The curve crosses one half only in its last step, later than follow-up is known to reach."
+                yield Notice("withheld", sentence, reason, "A grid with shorter steps may show it.")
+            elif curve[-1].time < self.survival.grid[-1]:
                 sentence = f"The median{subject} is not known, because the curve ends at {end}."
                 yield Notice("withheld", sentence, cause, "A grid with shorter steps may reach further.")
         horizon = self.survival.horizon
@@ -265,31 +276,46 @@ def _format_value_and_interval(share: Estimate) -> tuple[str, str]:
 
 
 class MedianSurvival(NamedTuple):
-    """The median survival time and its interval. `time` or `high` is None if the curve ends before reaching it."""
+    """The median survival time and its interval. `time` or `high` is None if the curve is not known to reach it."""
 
     time: float | None
     low: float
     high: float | None
 
 
-def find_median(points: Sequence[CurvePoint]) -> MedianSurvival:
-    """Return a curve's median. The interval is Brookmeyer and Crowley's (1982), widened to the times of the grid."""
+def find_median(points: Sequence[CurvePoint], rows: float | None = None) -> MedianSurvival:
+    """Return a curve's median. The interval is Brookmeyer and Crowley's (1982), widened to the times of the grid.
+
+    Args:
+        rows: the size of the group at time 0, if it is known.
+    """
     clearly_above = takewhile(lambda point: point.low > 0.5, points)
     low = max((point.time for point in clearly_above), default=0.0)
     high = min((point.time for point in points if point.high < 0.5), default=None)
 
     previous_time = 0.0
     previous_survival = 1.0
+    entering = rows or 0.0
     for point in points:
+        survivors = point.at_risk * point.survival / previous_survival
         if point.survival <= 0.5:
             share = (previous_survival - 0.5) / (previous_survival - point.survival)
+            # Follow-up may end within a curve's last step. It reaches at least the mean share of that step for which
+            # the rows without an event were observed, which is `survivors` over those and `exits`.
+            exits = max(entering - point.at_risk, 0.0)
+            if point is points[-1] and survivors and share * (survivors + exits) > survivors:
+                break
             return MedianSurvival(previous_time + share * (point.time - previous_time), low, high)
         previous_time = point.time
         previous_survival = point.survival
-    return MedianSurvival(None, low, high)  # the curve ends before it reaches the median
+        entering = survivors
+    return MedianSurvival(None, low, high)
 
 
-def _format_median(median: MedianSurvival, end: float) -> str:
+def _format_median(median: MedianSurvival, last: CurvePoint) -> str:
+    end = last.time
+    if median.time is None and last.survival <= 0.5:
+        return f"not known: follow-up may end before {format_compact(end)}"
     if median.time is None:
         return f"not known: curve ends at {format_compact(end)}"
     decimals = max(decimals_for(median.time, 3), 0)  # three significant digits, but never coarser than whole numbers
