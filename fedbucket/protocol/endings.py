@@ -16,8 +16,8 @@ REASONS: Mapping[str, str] = {
     "tolerance": "the model changed by less than the agreed tolerance",
     "patience": "the metrics that sites share had stopped improving",
     "void": "three rounds in a row were void",
-    "stopped": "the coordinator stopped it, and the last round was discarded",
-    "abandoned": "too few sites remained for a quorum, and the last round was discarded",
+    "stopped": "the coordinator stopped it, and the open round was discarded",
+    "abandoned": "too few sites remained for a quorum, and the open round was discarded",
     "declined": "too few sites remained to start it",
     "unapproved": "too few sites approved it in full and in time",
 }
@@ -28,7 +28,7 @@ VOID_REASONS: Mapping[str, str] = {
     "answers": "too few sites helped to remove the masks of the sum",
     "shares": "a site sent invalid secret shares, or accused another site of doing so",
     "norm": "the sum is larger than honest sites can make it: an update is corrupt, but the masks hide which one",
-    "stopped": "the coordinator stopped the study",
+    "stopped": "the study was stopped",
 }
 """Why a round was void, by a summary's `void_because`."""
 
@@ -169,13 +169,21 @@ class RunOutcome:
         return f"{len(self.never_averaged)} of {len(self.clients)} sites took no part in the model. {details}."
 
 
+def count_kept_rounds(closed_rounds: int, reason: str | None) -> int:
+    """Return the number of closed rounds, without the one that a run's ending has discarded."""
+    return max(closed_rounds - 1, 0) if reason in DISCARDING else closed_rounds
+
+
 def describe_run_end(rounds: int, reason: str) -> str:
     """Describe the end of a run: after how many rounds and, if it ended early, why."""
     if not rounds:
         if reason == "stopped":  # the text in `REASONS` mentions a discarded round, but there was none
             return "ended before its first round: the coordinator stopped it"
         return f"ended before its first round: {REASONS[reason]}"
-    duration = "1 round" if rounds == 1 else f"{rounds} rounds"
+    kept = count_kept_rounds(rounds, reason)
+    if not kept:
+        return f"stopped in its first round: {REASONS[reason]}"
+    duration = "1 round" if kept == 1 else f"{kept} rounds"
     if reason == "rounds":
         return f"finished after {duration}"
     return f"stopped after {duration}: {REASONS.get(reason, reason)}"

@@ -20,10 +20,10 @@ def ending(run: RunFacts) -> str:
     """Return how the run ended, or how far it has come, as a clause."""
     if run.waiting:
         return "Waiting for approvals"
-    if run.finished is not None and never_started(run):
-        return capitalize_first(endings.describe_run_end(rounds=0, reason=run.finished))
+    if run.finished is not None and (never_started(run) or (run.closed_rounds and not run.kept_rounds)):
+        return capitalize_first(endings.describe_run_end(run.closed_rounds, run.finished))
 
-    closed = run.closed_rounds
+    closed = run.kept_rounds
     planned = run.planned_rounds
     if planned and planned != closed:
         rounds = f"{closed} of {planned} rounds"
@@ -48,6 +48,13 @@ def ending(run: RunFacts) -> str:
 def never_started(run: RunFacts) -> bool:
     """Return whether a study ended before its first round."""
     return run.closed_rounds == 0 and run.finished in {"declined", "unapproved", "stopped"}
+
+
+def lacks_result(run: RunFacts) -> bool:
+    """Return whether a run has ended before any site's data entered a model or an estimate."""
+    are_all_rounds_void = bool(run.rounds) and not run.trained  # `trained`: some round averaged an update
+    was_cut_short = run.finished in endings.DISCARDING and not run.kept_rounds  # known even if the rounds are hidden
+    return bool(run.finished) and (run.is_unfitted or are_all_rounds_void or was_cut_short or never_started(run))
 
 
 def has_failed(run: RunFacts) -> bool:

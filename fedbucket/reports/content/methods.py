@@ -5,7 +5,7 @@ and left out, and which sites missed which rounds.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from fedbucket.learners.results.flow import can_occur, measure_left_out_share, read_counts
@@ -14,7 +14,7 @@ from fedbucket.learners.results.lenient import as_mapping
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import format_percent
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.reports.content.ending import ending
+from fedbucket.reports.content.ending import ending, lacks_result
 from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.content.site_comparison import describe_split
@@ -36,8 +36,11 @@ def describe_population(
     run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]
 ) -> Iterator[str]:
     """Yield the sentences on which sites' rows were included, and which rows were excluded."""
+    if lacks_result(run):
+        yield "No site's data entered a result."
+        return
     row_flow = parse_run_summary(summary).row_flow or {}
-    clients = _list_contributors(run, row_flow)
+    clients = _list_contributors(run, row_flow, never_averaged=as_mapping(summary.get("never_averaged")))
     sites = count(len(clients), "site")
     if len(clients) <= _MAX_NAMED_SITES:
         sites += f" ({series(clients)})"
@@ -100,7 +103,7 @@ def _list_exclusions(
     return phrases
 
 
-def _list_contributors(run: RunFacts, row_flow: Mapping[str, Any]) -> list[str]:
+def _list_contributors(run: RunFacts, row_flow: Mapping[str, Any], never_averaged: Iterable[str]) -> list[str]:
     """Return the sites that contributed rows to the fit.
 
     A site is left out if the released figures show that it had no rows, or that it missed every fitting round. If
@@ -108,7 +111,7 @@ def _list_contributors(run: RunFacts, row_flow: Mapping[str, Any]) -> list[str]:
     """
     # "fitting" marks the rounds that determine the result, even in a study that fits no model.
     fitting_rounds = as_mapping(row_flow.get("rounds")).get("fitting")
-    idle = set(row_flow.get("empty_sites") or ())
+    idle = {*never_averaged, *(row_flow.get("empty_sites") or ())}
     for site, missed_rounds in as_mapping(row_flow.get("missing_sites")).items():
         if missed_rounds.get("fitting", 0) == fitting_rounds:
             idle.add(site)
@@ -157,7 +160,9 @@ def describe_protocol(run: RunFacts, settings: FederationSettings | None, summar
         aggregation_clause = ", by secure aggregation"
     # A deployed study is read from its bucket alone, but so is a local run that has no summary.json yet.
     is_deployed = run.bucket_only and not run.local_state
-    if is_deployed:
+    if lacks_result(run):  # a site may have sent nothing
+        yield f"The study asked the sites for {uploads}{aggregation_clause}."
+    elif is_deployed:
         yield f"Each site kept its records and shared {uploads}{aggregation_clause}."
     else:
         yield f"The study ran on one machine, where each site contributed {uploads}{aggregation_clause}."

@@ -28,7 +28,7 @@ from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content import methods
 from fedbucket.reports.content.baselines import present_comparison
-from fedbucket.reports.content.ending import ending
+from fedbucket.reports.content.ending import ending, lacks_result
 from fedbucket.reports.content.facts import RunFacts, read
 from fedbucket.reports.content.lines import privacy_of
 from fedbucket.reports.content.round_findings import describe_participation, is_incomplete
@@ -62,7 +62,7 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
     if is_finished_local_run and has_two_answers and parse_run_summary(summary).evaluation:
         findings = _demote_unscored_answer(findings)
     privacy = _qualify_guarantee(state_privacy(run.privacy, settings), findings.notices)
-    clipped_columns = kind_of(settings).list_clipped_columns() if settings else []
+    clipped_columns = kind_of(settings).list_clipped_columns() if settings and not lacks_result(run) else []
 
     run_warnings = _list_run_warnings(run, has_flow=findings.flow is not None)
     notices = (*run_warnings, *findings.notices, *comparison.notices, *privacy.notices)
@@ -207,13 +207,12 @@ def _demote_unscored_answer(findings: StudyResult) -> StudyResult:
 
 def _choose_answer(run: RunFacts, findings: StudyResult, comparison: StudyResult) -> Answer | None:
     """Return the sentence that leads the report. An unfinished run or an untrained model has none."""
-    are_all_rounds_void = bool(run.rounds) and not run.trained  # `trained`: some round averaged an update
-    if not run.finished or run.is_unfitted or are_all_rounds_void:
+    if not run.finished or lacks_result(run):
         return None
     answer = findings.answer or comparison.answer
     if answer:
         return answer
-    rounds = run.closed_rounds
+    rounds = run.kept_rounds
     # The fallback sentence below suits only a run that trained without problems and has no figures to show.
     if findings.exhibits or rounds == 0 or run.warning:
         return None

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from fedbucket.client.consortium.other_units import describe_other_units
-from fedbucket.protocol.endings import DISCARDING
+from fedbucket.protocol.endings import count_kept_rounds
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.studies.budget.budget_text import format_epsilon
@@ -108,7 +108,7 @@ def _count_spent_rounds(details: StudyDetails) -> dict[str, int]:
     if status is None or details.settings is None:
         return {}
     # A member need not have answered a discarded last round.
-    closed = max(0, status.round - 1) if status.finished in DISCARDING else status.round
+    closed = count_kept_rounds(status.round, status.finished)
     rounds = {client: closed for client in details.settings.roster if client not in status.started_without}
     may_go_on_without = status.quorum < len(rounds)
     for standing in status.decisions:

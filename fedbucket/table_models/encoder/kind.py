@@ -89,9 +89,10 @@ class EncoderKind(SumKind):
         else:
             preparation = f"cut after {encoder.size} tokens"
         steps = "fitted and calibrated" if is_calibrated else "fitted"
+        state = "whitened" if any(planned.kind == "whiten" for planned in self.plan) else "centred"
         return (
             f"Each site embedded its {encoder.reads}s, {preparation}, with the frozen encoder {name}. We {steps} "
-            f"a linear classifier of {names.phrase(self.table.target)} on the whitened embeddings, scaled "
+            f"a linear classifier of {names.phrase(self.table.target)} on the {state} embeddings, scaled "
             "to unit length."
         )
 

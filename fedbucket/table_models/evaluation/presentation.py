@@ -330,7 +330,7 @@ def _describe_pairs_and_sites(pairs: Sequence[PairEffect], sites: Sequence[SiteE
 
 def _describe_methods(evaluation: Evaluation, settings: FederationSettings, names: Names) -> Iterator[str]:
     if evaluation.withheld:
-        yield f"The model was not evaluated: {evaluation.withheld}."
+        yield f"We report no measure of performance: {evaluation.withheld}."
         return
     if settings.uses_dp:
         interval_note = "Confidence intervals include privacy noise, binning and sampling error."

@@ -184,7 +184,7 @@ def test_a_round_that_lacks_shares_ends_at_once(browser, tmp_path, ending, state
         assert "Round 1 of" in person.open()
         person.open(f"studies/cardio.masked/{ending}")
         if ending == "stop":
-            assert "the last round was discarded" in person.click("Stop the study")
+            assert "the open round was discarded" in person.click("Stop the study")
         else:
             withdraw(person)
             hospitals.parent("parent run --once", status=4)  # nothing was averaged

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from fedbucket.client.ledger.without_dp import describe_without_dp
-from fedbucket.protocol.endings import FAILED
+from fedbucket.protocol.endings import FAILED, count_kept_rounds
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.stores.shared_folder import open_shared
@@ -145,7 +145,7 @@ def _format_table(studies: Sequence[StudyOverview]) -> Iterator[str]:
 
     yield format_row("study", "state", "rounds", "your decision", "result")
     for study in studies:
-        rounds = f"{study.round}/{study.rounds}" if study.rounds else "-"
+        rounds = f"{count_kept_rounds(study.round or 0, study.state)}/{study.rounds}" if study.rounds else "-"
         yield format_row(study.federation, study.state, rounds, _name_decision(study), _describe_outcome(study))
 
 
