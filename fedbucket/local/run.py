@@ -1,6 +1,7 @@
 """`fedbucket run`: from federation.toml to a finished run folder."""
 
 import logging
+import os
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -30,7 +31,7 @@ from fedbucket.local.results import Announce, write_results
 from fedbucket.local.run_reading import find_run_reading
 from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.simulator import Simulator
-from fedbucket.protocol import keys
+from fedbucket.protocol import keys, shell
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
 from fedbucket.protocol.privacy.sampled_loss import share_accountant_cache
@@ -127,6 +128,8 @@ def run_federation(
 
     with _sharing_accountant_cache(run):
         _print_launch_notes(folder, run, progress, has_started=has_started, is_charged=charge_ledgers)
+        if not simulate and not run.summary.exists():
+            progress.note(f"live page: {shell.join(['fedbucket', 'watch', os.path.relpath(run.path), '--web'])}")
 
     faults = None if chaos is None else Chaos(chaos)
     queue: Queue[ObjectCreated] = Queue(faults)

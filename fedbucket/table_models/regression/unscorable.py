@@ -21,7 +21,7 @@ def find_unscorable(model: RegressionModel, parsed: Parsed) -> Iterator[tuple[st
     for name, column in design.inputs.items():
         if isinstance(column, Category):
             is_fitted = np.isin(parsed[name], model.table.included_levels(name))
-            yield f"a row whose {name!r} is empty, or not a level of the model", ~is_fitted
+            yield f"a row that lacks {name!r}, which the model needs as one of its categories", ~is_fitted
     for term in _list_unfitted_terms(model):
         if term and not design.is_site_effect(term):
             is_in_term = np.all([parsed[factor.column] == factor.level for factor in term], axis=0)

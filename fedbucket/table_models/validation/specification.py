@@ -89,10 +89,12 @@ def table_for_model(
     model = load_model(request.model)
     model_table = model.table
     survival = model.table.survival
+    if survival is not None and request.horizon is None:
+        request = replace(request, horizon=survival.horizon)
     needs_horizon = survival is not None
     has_horizon = request.horizon is not None
     if has_horizon != needs_horizon:
-        raise RequestError("horizon", "is required for a survival model, and not allowed for any other")
+        raise RequestError("horizon", "is required for a survival model without its own, and not allowed for any other")
 
     content = model_table.model_dump(mode="json", include=SHARED_SETTINGS)
     extra_columns = {}

@@ -24,7 +24,7 @@ from fedbucket.learners.results.rounding import (
 )
 from fedbucket.learners.results.study import Answer
 from fedbucket.table_models.evaluation.presentation import INCLUDES_SITE
-from fedbucket.wording import SPACE, capitalize_first
+from fedbucket.wording import SPACE, capitalize_first, series
 
 _LARGEST_EXPONENT = 700.0  # math.exp overflows above 709
 
@@ -83,7 +83,11 @@ def present_case(
         horizon: the time up to which a survival model's risk applies.
     """
     if any(map(math.isnan, outputs)):  # for example, a regression cannot take the logarithm of an exposure of 0
-        reason = ": a value must be above 0, and a category needs a level that the model has fitted."
+        lacking = [names.label(name) for name in model.required_inputs if case.get(name) == ""]
+        if lacking:
+            reason = f", because this model needs a value of {series(lacking)}."
+        else:
+            reason = ": a logarithm or an exposure needs a value above 0, and a category a level with an estimate."
         answer = Answer("This case has ", "no prediction", reason)
         return CaseResult(answer, risks=(), explanation=None, drivers=())
     risks = tuple(_list_risks(model, names, outputs, horizon))
@@ -103,9 +107,13 @@ def describe_outcome(model: TableModel, names: Names) -> str:
     return names.condition(model.table.target, level)
 
 
-def describe_accuracy(model: TableModel, names: Names, result: CaseResult | None) -> dict[str, list[str]]:
+def describe_accuracy(
+    model: TableModel, names: Names, result: CaseResult | None, is_validated: bool = False
+) -> dict[str, list[str]]:
     """Return the paragraphs on the model's held-out evaluation, by heading."""
     evaluation = model.evaluation
+    if is_validated and (not isinstance(evaluation, Evaluation) or evaluation.withheld):
+        return {}
     if not isinstance(evaluation, Evaluation):
         return {"Tested on": ["No held-out rows, so its accuracy is not known. A validation study measures it."]}
     if evaluation.withheld:

@@ -21,12 +21,15 @@ from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import decimals_for
+from fedbucket.learners.results.study import StudyResult
+from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import FedbucketError, NotFound, RequestError, TaskError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import Category, FederationSettings, Numeric, read_client
 from fedbucket.protocol.settings.file_format import FileFormat
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.reports.runs.client_buckets import read_client_for
+from fedbucket.reports.runs.lookup import model_file
 from fedbucket.reports.runs.own_ranges import measure_own_ranges
 from fedbucket.reports.runs.table_models import find_table_model, read_file_model
 from fedbucket.table_models.use.scoring import write_predictions
@@ -46,6 +49,7 @@ from fedbucket.ui.console.pages import (
 )
 from fedbucket.ui.console.personalization import locate_own_model, warn_of_own_model
 from fedbucket.ui.console.study import explain_no_scoring
+from fedbucket.ui.console.surveys import list_own_studies
 from fedbucket.ui.console.typed_numbers import format_number, parse_number, parse_positive
 from fedbucket.ui.console.upload_format import list_format_fields, open_upload
 from fedbucket.ui.console.upload_limits import Predictions
@@ -231,11 +235,25 @@ def _round_range(low: float, high: float) -> tuple[float, float]:
     return round(low, decimals) + 0.0, round(high, decimals) + 0.0  # adding 0 turns −0.0 into 0.0
 
 
+def _find_validations(name: str) -> dict[str, StudyResult]:
+    """Return the results of the studies that have validated exactly this study's model, by their names."""
+    party = current_party()
+    digest = sha256(model_file(party.source, name))
+    results = {}
+    for details in list_own_studies(party):
+        table = details.settings.table if details.settings else None
+        pinned = table.validation.model if table and table.validation else None
+        if pinned and pinned.sha256 == digest and details.findings and details.findings.answer:
+            results[details.study.federation] = details.findings
+    return results
+
+
 def _render_forms(
     name: str, model: TableModel, error: str | None = None, case_result: CaseResult | None = None, **values: Any
 ) -> str:
     names = _read_names(name)
     survival = model.table.survival
+    validations = _find_validations(name)
     return render(
         "score.html",
         name=name,
@@ -256,7 +274,8 @@ def _render_forms(
         outcome=describe_outcome(model, names),
         criteria=describe_criteria(model.table.include),
         result=case_result,
-        trust=describe_accuracy(model, names, case_result),
+        trust=describe_accuracy(model, names, case_result, is_validated=bool(validations)),
+        validations=validations,
         **values,
     )
 

@@ -2,6 +2,7 @@
 
 import io
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import lxml.html
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from fedbucket.protocol.public import read_settings
 from fedbucket.reports.render.svg_files import list_files
 from fedbucket.reports.runs.lookup import read_recorded_run
+from fedbucket.ui.console.case import present_case
 from tests.support.ui.hospitals import AGE, DIED, MONTHS, READMITTED, Hospitals
 from tests.support.ui.study_form import propose
 from tests.support.ui.visitor import ConsoleUser, text
@@ -58,7 +60,7 @@ def upload(visitor, content, **fields):
     return visitor.post("score/table", ODDS, table=(io.BytesIO(content), "new.csv"), **fields)
 
 
-def test_a_validation_is_private_and_names_its_model(hospitals):
+def test_a_validation_is_private_and_names_its_model(hospitals, lyon):
     output = hospitals.parent("start --validate odds --name check --yes")
     settings = read_settings(hospitals.store, "cardio.check")
     assert settings.guarantee.epsilon == 2
@@ -70,6 +72,17 @@ def test_a_validation_is_private_and_names_its_model(hospitals):
     assert name in " ".join(result.methods)
     for _, _, svg in list_files(result):
         assert name in " ".join(lxml.html.fromstring(svg.encode()).itertext())
+    page = text(lyon.get("score", ODDS))
+    assert "Validated by cardio.check" in page
+    assert "the AUC was" in page
+    assert "accuracy is not known" not in page
+    assert "Validated by" not in text(lyon.get("score", "cardio.survival"))
+
+
+@pytest.mark.parametrize(("option", "horizon"), [("", 12), ("--horizon 24", 24)])
+def test_a_validation_takes_the_studys_horizon(hospitals, option, horizon):
+    hospitals.parent(f"start --validate survival --name at-{horizon} --set privacy.mechanism=none --yes {option}")
+    assert read_settings(hospitals.store, f"cardio.at-{horizon}").table.validation.horizon == horizon
 
 
 @pytest.mark.parametrize(
@@ -90,7 +103,11 @@ def test_a_stopped_study_claims_no_calibration(hospitals, lyon):
     report = text(lyon.get("report", "cardio.pilot"))
     assert "We fitted an additive model" in report
     assert "observed total" not in report
-    assert "--parent URL --study cardio.pilot" in report
+    assert "We report no measure of performance: the model has not been evaluated" in report
+    completed = sum(not round_.void for round_ in read_recorded_run(hospitals.url, "cardio.pilot").run.rounds)
+    assert f"Stopped after {completed} of" in report
+    assert f"{completed}/" in hospitals.run("lyon", "studies client.toml").split("cardio.pilot")[1].split()[1]
+    assert "predict client.toml --study cardio.pilot" in report
 
 
 @pytest.mark.parametrize("page", ["/studies/cardio.pilot/personalize", "/compare?study=cardio.pilot&study=cardio.odds"])
@@ -114,6 +131,13 @@ def test_predict_warns_of_the_own_range_but_scores(hospitals):
 def test_the_form_starts_with_the_studys_horizon(lyon):
     page = lxml.html.fromstring(lyon.get("score", "cardio.survival").text)
     assert page.get_element_by_id("case-horizon").value == "12"
+
+
+def test_a_case_without_a_prediction_names_what_it_lacks():
+    model = SimpleNamespace(required_inputs=("age", "size"))
+    case = {"age": "70", "size": "", "optional": ""}
+    answer = present_case(model, SimpleNamespace(label=str), case, [float("nan")], None, None).answer
+    assert str(answer) == "This case has no prediction, because this model needs a value of size."
 
 
 def test_empty_lines_miss_no_criterion(lyon):

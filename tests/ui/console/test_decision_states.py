@@ -15,7 +15,9 @@ from tests.support.ui.visitor import COUNT, approval_form, finish, text
 @pytest.mark.lengthy
 def test_an_approval_of_too_few_rounds_is_refused(folders, alder):
     settings = folders.start(privacy=PRIVACY | {"epsilon": 12.0})
-    assert "cannot start without alder" in text(alder.post("review"))
+    review = alder.post("review")
+    assert "cannot start without alder" in text(review)
+    assert '<option value="budget" selected>' in review.text
     assert alder.post("approve", **approval_form(folders, settings)).status_code == 409
     assert folders.approve("alder", "--partial").exit_code == 1
     folders.step()
