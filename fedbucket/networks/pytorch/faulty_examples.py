@@ -6,10 +6,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import Module, functional
+from torch.nn import Module
 from torch.utils.data import Subset
 
 from fedbucket.networks.pytorch.data.structures import list_tensors, to_device
+from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.risks import find_scores
@@ -24,7 +25,6 @@ NOT_FINITE = (
 
 _ROWS_PER_PART = 64
 _MAX_FAULTY_SHARE = 0.1  # more suggest a mistake in the model or in the labels' coding
-_TOLERANCE = 1e-4  # relative
 
 
 def require_valid_batch(task: Task, output: Any, targets: Any, loss: float) -> None:
@@ -32,25 +32,11 @@ def require_valid_batch(task: Task, output: Any, targets: Any, loss: float) -> N
     scores = find_scores(output)
     if not math.isfinite(loss) and not all(tensor.isfinite().all() for tensor in list_tensors((scores, targets))):
         raise TaskError(f"{task.path}: {NOT_FINITE}")
-    if _has_invalid_outcome(task, scores, targets):
-        raise TaskError(f"{task.path}: expected targets from 0 to 1 for binary cross entropy: correct the others")
-
-
-def _has_invalid_outcome(task: Task, scores: Any, targets: Any) -> bool:
-    """Return whether binary cross entropy gets a target such as 99. It accepts that, but then has no lower bound."""
     if not isinstance(scores, Tensor) or not isinstance(targets, Tensor) or scores.numel() != targets.numel():
-        return False
-    if not ((targets < 0) | (targets > 1)).any():
-        return False
-    outcomes = targets.reshape(scores.shape).to(scores.dtype)
-    for logits in (scores, scores + 1):  # another loss may match once by chance
-        binary_loss = functional.binary_cross_entropy_with_logits(logits, outcomes)
-        try:
-            if not math.isclose(task.loss(logits, targets).item(), binary_loss.item(), rel_tol=_TOLERANCE):
-                return False
-        except TaskError:  # the loss needs more than the scores
-            return False
-    return True
+        return
+    # That loss accepts a target such as 99, but then has no lower bound.
+    if ((targets < 0) | (targets > 1)).any() and LossProbe(task.loss, scores, targets).is_binary_cross_entropy():
+        raise TaskError(f"{task.path}: expected targets from 0 to 1 for binary cross entropy: correct the others")
 
 
 @restores_loss

@@ -2,14 +2,15 @@
 
 import math
 import warnings
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from itertools import product
+from itertools import permutations, product
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.functional import binary_cross_entropy_with_logits
 
 from fedbucket.learners.results.scores import RATIO
 from fedbucket.networks.pytorch.generators import keep_generators
@@ -22,6 +23,8 @@ from fedbucket.protocol.errors import TaskError
 
 _LOW_SCORE = 0.25  # valid as a logit and as a probability
 _HIGH_SCORE = 0.75
+_TRIED_CLASSES = 3
+_FRACTIONS = (0.125, 0.25, 0.375)  # evenly spaced around `_LOW_SCORE`, where a regression's loss bends
 _TRIAL_RISKS = (0.1, 0.6)
 _TRIAL_LOGITS = (-2.0, 0.0, 1.0)
 _TRIAL_AMOUNT = 8.0
@@ -63,6 +66,36 @@ class LossProbe:
         select(high).fill_(_HIGH_SCORE)
         before, after = (self._measure(trial, targets) for trial in (low, high))
         return before - after > _MIN_REWARD * abs(before)
+
+    def estimates(self, targets: Tensor, step: float, to_output: Callable[[Tensor], Tensor] = torch.clone) -> bool:
+        """Return whether the loss is smaller for the outputs that stand for these targets than a step to each side."""
+        perfect = targets.reshape(find_scores(self.output).shape).to(find_scores(self.output))
+        below, at_target, above = (self._try(to_output(perfect + shift), targets) for shift in (-step, 0, step))
+        return at_target < below and at_target < above
+
+    def takes_class_labels(self) -> bool:
+        """Return whether the loss reads a target as the number of a score. Of a mean and a variance, it does not."""
+
+        def measure(favoured: int, target: float) -> float:
+            scores = self._fill(_LOW_SCORE)
+            scores[:, favoured] = _HIGH_SCORE
+            return self._try(scores, torch.full_like(self.targets, target))
+
+        labels = range(min(find_scores(self.output).shape[1], _TRIED_CLASSES))
+        excesses = [measure(other, label) - measure(label, label) for label, other in permutations(labels, 2)]
+        # Between two labels, a classifier's loss is constant, or mixes the losses of both in proportion.
+        between = ([measure(label, fraction) for fraction in _FRACTIONS] for label in labels)
+        bends = any(abs(first - 2 * middle + last) > _MIN_REWARD for first, middle, last in between)
+        return not bends and {excess > 0 for excess in excesses if abs(excess) > _MIN_REWARD} == {True}
+
+    def is_binary_cross_entropy(self) -> bool:
+        """Return whether the loss is PyTorch's for logits, without weights. Another loss may match once by chance."""
+        scores = find_scores(self.output)
+        binary_loss = partial(binary_cross_entropy_with_logits, target=self.targets.reshape(scores.shape).to(scores))
+        return all(
+            math.isclose(self._try(logits, self.targets), binary_loss(logits).item(), rel_tol=_MIN_REWARD)
+            for logits in (scores, scores + 1)
+        )
 
     def is_cross_entropy(self) -> bool:
         """Return whether the loss ignores a row's level, as a softmax does, or its slope is linear in the sigmoid."""
@@ -155,6 +188,13 @@ class LossProbe:
     def _measure(self, scores: Tensor, targets: Any) -> float:
         return self._call(scores, targets).item()
 
+    def _try(self, scores: Tensor, targets: Any) -> float:
+        """Return the loss, or NaN if it refuses these values."""
+        try:
+            return replace(self, loss=partial(_call_guarded, self.loss))._measure(scores, targets)
+        except TaskError:
+            return math.nan
+
     @torch.enable_grad()
     def _differentiate(self, scores: Tensor) -> tuple[float, Tensor]:
         scores = scores.detach().requires_grad_()
@@ -175,10 +215,10 @@ class LossProbe:
         return float(-slopes[0] / slopes[1] / (risk / (1 - risk)))
 
 
-def _call_guarded(task: Task, output: Tensor, targets: Tensor) -> Tensor:
+def _call_guarded(loss: Callable[[Any, Any], Tensor], output: Any, targets: Any) -> Tensor:
     """Return the loss, or NaN for an invalid value. On a GPU, a failed assertion would end the process's use of it."""
     with guard_values() as guard:
-        return guard.mark(task.loss(output, targets))
+        return guard.mark(loss(output, targets))
 
 
 @lru_cache(maxsize=4)
@@ -190,7 +230,7 @@ def probe_distance(task: Task, outputs: int, device: str = "cpu") -> Distance | 
         for pair in product(shapes, repeat=2):
             try:
                 return LossProbe(
-                    partial(_call_guarded, task), *(torch.zeros(shape, device=device) for shape in pair)
+                    partial(_call_guarded, task.loss), *(torch.zeros(shape, device=device) for shape in pair)
                 ).find_distance()
             except TaskError:
                 continue
@@ -198,11 +238,15 @@ def probe_distance(task: Task, outputs: int, device: str = "cpu") -> Distance | 
 
 
 @restores_loss
-def takes_class_numbers(task: Task, outputs: int, device: str) -> bool:
-    """Return whether the loss reads a target as the number of one of this many outputs. No example is needed."""
-    labels = torch.zeros(2, dtype=torch.int64, device=device)
-    probe = LossProbe(partial(_call_guarded, task), torch.zeros(2, outputs, device=device), labels)
-    try:
-        return outputs > 1 and probe.rewards(labels, lambda scores: scores[:, 0])
-    except TaskError:
+def takes_class_labels(task: Task, output: Any, dtype: torch.dtype | None = None) -> bool:
+    """Return `LossProbe.takes_class_labels` for a model's output. A loss that converts its labels takes floats too."""
+    scores = find_scores(output)
+    if not isinstance(scores, Tensor) or scores.ndim != 2 or scores.shape[1] < 2:
         return False
+    if not task.has_own_loss or (isinstance(output, Mapping) and "loss" in output):  # from labels among the inputs
+        return True
+
+    def loss(trial: Tensor, labels: Tensor) -> Tensor:  # it may need the output's other fields
+        return task.loss(trial if scores is output else type(output)(**{**output, "logits": trial}), labels)
+
+    return LossProbe(loss, scores, torch.zeros(len(scores), dtype=dtype, device=scores.device)).takes_class_labels()

@@ -8,30 +8,27 @@ from torch import Tensor, nn
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.pytorch.torch_internals import count_writes
 from fedbucket.networks.tasks.embeddings import SHRINK_FACTOR
-from fedbucket.networks.tasks.pretrained import LARGE_TABLE_SIZE, Weights, find_pretrained, may_be_fitted_alone
+from fedbucket.networks.tasks.pretrained import LARGE_TABLE_SIZE, find_pretrained
 from fedbucket.protocol.settings.strategy import Pretrained
 
 _MIN_REDRAWN_DISTANCE = 0.7  # relative to a table's norm; two independent draws are √2 apart
 
 
-def list_pretrained(tensors: Iterable[tuple[str, Tensor]], choice: Pretrained = None) -> list[str]:
+def list_pretrained(
+    tensors: Iterable[tuple[str, Tensor]], choice: Pretrained = None, *, is_wary: bool = False
+) -> list[str]:
     """Return `find_pretrained` of these named tensors."""
     floating = {name: tensor for name, tensor in tensors if tensor.is_floating_point()}
+    arrays = {name: tensor.detach().cpu().float().numpy() for name, tensor in floating.items()}
     frozen = [name for name in floating if not floating[name].requires_grad]
-    return find_pretrained(_to_arrays(floating.items()), choice, frozen=frozen)
-
-
-def _to_arrays(tensors: Iterable[tuple[str, Tensor]]) -> Weights:
-    return {name: tensor.detach().cpu().float().numpy() for name, tensor in tensors}
+    return find_pretrained(arrays, choice, frozen=frozen, is_wary=is_wary)
 
 
 def is_untrained(model: nn.Module, choice: Pretrained) -> bool:
     """Return whether a study may change the units of a model's inputs and outputs. An embedding has none."""
     if choice is not False and not all(weight.requires_grad for weight in model.parameters()):
         return False
-    if choice in (None, ()) and may_be_fitted_alone(_to_arrays(model.named_parameters())):
-        return False
-    return set(list_pretrained(model.named_parameters(), choice)) <= _list_embeddings(model).keys()
+    return set(list_pretrained(model.named_parameters(), choice, is_wary=True)) <= _list_embeddings(model).keys()
 
 
 def shrink_fresh_embeddings(

@@ -27,7 +27,7 @@ from fedbucket.networks.pytorch.first_model import initial_model
 from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.keras_models import has_keras_layers
 from fedbucket.networks.pytorch.local_training import LocalTraining
-from fedbucket.networks.pytorch.loss_probe import takes_class_numbers
+from fedbucket.networks.pytorch.loss_probe import takes_class_labels
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
 from fedbucket.networks.pytorch.metrics.held_out import measure_held_out
 from fedbucket.networks.pytorch.module_copies import UnsharedBuilder, copy_module
@@ -120,8 +120,9 @@ def count_script_classes(model: Any, loss: Any) -> int | None:
         is_classifier = getattr(getattr(model, "config", None), "problem_type", None) == "single_label_classification"
     else:
         task = _build_task_without_data(Module, "new_from_model()", loss)
+        outputs = (torch.zeros(2, width, device=find_module_device(model)) for width in widths)
         with keep_generators():
-            is_classifier = any(takes_class_numbers(task, width, find_module_device(model)) for width in widths)
+            is_classifier = any(takes_class_labels(task, output, torch.int64) for output in outputs)
     return widths[0] if is_classifier and widths else None
 
 

@@ -50,7 +50,12 @@ LARGE_TABLE_SIZE = 0.5  # PyTorch's embeddings start with a root mean square of 
 
 
 def find_pretrained(
-    weights: Weights, choice: Pretrained = None, *, frozen: Collection[str] = (), checks_sizes: bool = True
+    weights: Weights,
+    choice: Pretrained = None,
+    *,
+    frozen: Collection[str] = (),
+    checks_sizes: bool = True,
+    is_wary: bool = False,
 ) -> list[str]:
     """Return the sorted names of the pretrained tensors. Nothing else decides that.
 
@@ -58,11 +63,14 @@ def find_pretrained(
         choice: the user's `strategy.pretrained`, which overrules the guess unless it is None or empty.
         frozen: the tensors that are never trained. They are pretrained unless they are just as they were initialised.
         checks_sizes: whether a fresh kernel must also have the size of a usual initialisation.
+        is_wary: whether a model of one layer, whose few coefficients cannot show a fit, counts if it may have one.
     """
     if isinstance(choice, bool):
         return sorted(weights) if choice else []
     if choice:
         return sorted(name for name in weights if any(_matches(name, pattern) for pattern in choice))
+    if is_wary and _may_be_fitted_alone(weights):
+        return sorted(weights)
     pretrained = []
     layers: defaultdict[str, dict[str, NDArray[Any]]] = defaultdict(dict)
     for name, array in weights.items():
@@ -80,8 +88,7 @@ def find_pretrained(
     return sorted(pretrained)
 
 
-def may_be_fitted_alone(weights: Weights) -> bool:
-    """Return whether a whole model is one layer that may hold fitted coefficients, which are too few to show it."""
+def _may_be_fitted_alone(weights: Weights) -> bool:
     by_role = {name.rpartition(".")[2]: array for name, array in weights.items()}
     if len(weights) != 2 or by_role.keys() != {"weight", "bias"} or by_role["weight"].ndim < 2:
         return False

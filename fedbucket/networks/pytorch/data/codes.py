@@ -20,10 +20,10 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from fedbucket.networks.pytorch.data.class_scores import takes_class_labels
 from fedbucket.networks.pytorch.data.collation import collate_examples
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors, map_tensors, to_device
 from fedbucket.networks.pytorch.generators import keep_generators
+from fedbucket.networks.pytorch.loss_probe import takes_class_labels
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck
 from fedbucket.networks.pytorch.task import Task

@@ -166,7 +166,7 @@ def _find_decoder(task: Task, module: Module, table: Table) -> tuple[Decode, tup
     if classes:
         gives_probabilities = task.has_own_loss and _are_probabilities(scores)
         return (torch.clone if gives_probabilities else partial(torch.softmax, dim=1)), ()
-    if not _is_smallest_at_target(task, scores, targets):
+    if not LossProbe(task.loss, output, targets).estimates(targets, _TRIAL_SHIFT):  # it may be a logarithm
         raise TaskError(f"{task.path}: its loss is not smallest where the output equals the target")
     return torch.clone, ()
 
@@ -206,11 +206,3 @@ def _pair_with_complement(to_risk: Callable[[Tensor], Tensor], scores: Tensor) -
 def _are_probabilities(scores: Tensor) -> bool:
     totals = scores.sum(dim=1)
     return bool((scores >= 0).all() and ((totals - 1).abs() < _TOLERANCE).all())
-
-
-def _is_smallest_at_target(task: Task, scores: Tensor, targets: Tensor) -> bool:
-    """Return whether an output is a prediction of the target, and not, for example, of its logarithm."""
-    perfect = targets.to(scores.dtype).reshape(scores.shape)
-    with torch.no_grad():
-        loss = task.loss(perfect, targets)
-        return all(loss < task.loss(perfect + shift, targets) for shift in (-_TRIAL_SHIFT, _TRIAL_SHIFT))

@@ -19,9 +19,9 @@ from fedbucket.networks.pytorch.data.hugging_face import call_on_output
 from fedbucket.networks.pytorch.data.object_graph import replace_tensors
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors
 from fedbucket.networks.pytorch.loss_probe import LossProbe
-from fedbucket.networks.pytorch.metrics.risks import RiskScale, find_scores, with_scores
+from fedbucket.networks.pytorch.metrics.risks import RiskScale, find_scores
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row
-from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck, guard_values
+from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser
 from fedbucket.networks.pytorch.private_score.class_probe import ClassProbe
 from fedbucket.networks.pytorch.private_score.own_scores import join_scores, order_scores
@@ -31,7 +31,6 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.rows.encoding import Floats
 
 _TRIAL_KEY = b"score"  # gives every trial the same random numbers
-_TRIAL_AMOUNTS = (1.5, 2.0, 2.5)  # no risk is so large
 _NO_MEASURE = (
     "the model and its loss predict neither a class nor a risk. Create the study with scores of your own between 0 and "
     "1 (scores=, or --score NAME), such as whether an error is within a tolerance"
@@ -153,29 +152,12 @@ def _may_be_risks(outputs: Tensor, targets: Tensor) -> bool:
 
 def _find_scale(task: Task, container: Any, outputs: Tensor, targets: Tensor) -> RiskScale | None:
     output = container(logits=outputs) if container else outputs
-    scale = LossProbe(task.loss, output, targets).find_risk_scale()
-    if scale is None or (outputs.numel() == len(targets) and _fits_amounts(task, scale, output, targets)):
-        return None
-    return scale
-
-
-def _fits_amounts(task: Task, scale: RiskScale, output: Any, targets: Tensor) -> bool:
-    """Return whether the loss also estimates a mean above 1, as the squared error and the Poisson loss do.
-
-    Only the targets' values, which are private, could tell such a regression from a model of risks.
-    """
-    _, target, _ = _TRIAL_AMOUNTS
-    losses = []
-    for amount in _TRIAL_AMOUNTS:
-        outputs = scale.to_output(torch.full_like(find_scores(output), amount))
-        try:
-            with guard_values() as guard:  # on a GPU, a failed assertion would end the process's use of it
-                loss = task.loss(with_scores(output, outputs), torch.full_like(targets, target))
-            losses.append(guard.mark(loss).item())
-        except TaskError:
-            return False
-    below, at_target, above = losses
-    return at_target < below and at_target < above
+    probe = LossProbe(task.loss, output, targets)
+    scale = probe.find_risk_scale()
+    if scale is None or outputs.numel() != len(targets):
+        return scale
+    # A squared error also estimates a mean above 1. Only the private targets could tell it from a model of risks.
+    return None if probe.estimates(torch.full_like(targets, 2), 0.5, scale.to_output) else scale
 
 
 def _describe_classes(prediction: _Prediction) -> Floats:
