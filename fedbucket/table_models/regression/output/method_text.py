@@ -29,9 +29,8 @@ def describe_methods(settings: FederationSettings, estimates: Estimates) -> Iter
     if table.has_only_curves:
         return
     design = Design(table)
-    yield _describe_model(design, names, is_private)
-    if estimates.problem:
-        yield "The fit gave no estimates."
+    failure = " The fit gave no estimates." if estimates.problem else ""
+    yield _describe_model(design, names, is_private) + failure
     yield from _describe_missing(design, names)
     if table.regression.ridge:
         yield f"A ridge penalty of {table.regression.ridge:g} shrank the estimates, and the intervals ignore that bias."
