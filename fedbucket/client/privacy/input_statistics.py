@@ -102,7 +102,7 @@ def describe_residuals(level: Level, residuals: Values, targets: Values, slopes:
         far_shares = ((np.abs(ratios) - 1) / (FAR_KNOT - 1)).clip(0, 1)
         near = NEAR_WEIGHT * (1 - far_shares) * ratios.clip(-1, 1)
         sizes = SIZE_WEIGHT * (1 - far_shares) * (np.abs(targets - level.zero) / bounds).clip(max=1)
-        vectors = np.stack([near, far_shares * np.sign(residuals), sizes], axis=-1)
+        vectors: Values = np.stack([near, far_shares * np.sign(residuals), sizes], axis=-1)
         vectors[~is_counted] = 0.0
     else:
         bins = np.eye(RESIDUAL_BINS)

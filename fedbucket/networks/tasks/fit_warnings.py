@@ -27,6 +27,9 @@ _MAX_REMAINING_SHARE = 0.2
 # The clip norm aims at a share of at most 0.35. From one half on, the clipped examples cannot balance the others.
 _MAX_CLIPPED_SHARE = 0.42
 _CLIPPED_SHARE_MARGIN = 0.7  # the standard deviation of (clipped − 0.42·mass), relative to that of `clipped`
+# A rare event has a small mass. Its predicted total then errs by roughly the noise in that mass, relative to it.
+_RARE_MASS = 0.1
+_CLEAR_RARE_MASS = 8  # standard deviations of the noise
 _MAX_SPEED = 0.8  # a share of the speed at which Adam follows a constant gradient
 _LATE_SHARE = 0.25  # the last share of the rounds, over which that speed is measured
 _HUGE_NORM = 5e4  # a first clip norm; under a squared error, targets of about 10,000 exceed it
@@ -70,19 +73,20 @@ def judge_tuned_fit(record: TuningRecord | None, settings: FederationSettings) -
     else:
         yield from _warn_of_huge_gradients(record, settings)
 
+    noise = record.recent_noise
     excess = record.recent_clipped - _MAX_CLIPPED_SHARE * record.recent_mass
-    if excess > _CLIPPED_SHARE_MARGIN * record.recent_noise:
+    if excess > _CLIPPED_SHARE_MARGIN * noise:
         yield Notice(
             "miscalibrated",
             "Clipping has probably biased the model, so its risks and large values are not to be used.",
             "The clip norm stayed too small for the largest gradients, so they may be predicted far too low.",
             f"{_CALIBRATION} If they differ, a new study needs more rounds, more examples or a larger ε.",
         )
-    elif record.recent_mass < CLEAR_MASS * record.recent_noise:
+    elif record.recent_mass < max(CLEAR_MASS * noise, min(_CLEAR_RARE_MASS * noise, _RARE_MASS)):
         yield Notice(
             "unchecked-fit",
-            "Clipping may have biased the model, so its risks of rare events are not to be used without a check.",
-            "Most gradients were so small that the noise hid how much was clipped. Such risks may be far too low.",
+            "Noise or clipping may have biased the risks of rare events, so they are not to be used without a check.",
+            "Most gradients were so small that the noise hid how much was clipped. Such risks may be far off.",
             f"{_CALIBRATION} {_LESS_NOISE}",
         )
     if not record.found_scale:
