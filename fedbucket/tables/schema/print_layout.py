@@ -12,9 +12,10 @@ NAMED_ONCE = "seems to name each group only in its first row: repeat the name in
 
 def is_named_once(sites: Sites, name: str) -> bool:
     """Return whether a column is filled in each file's first row, but in few others, as merged cells leave it."""
-    if not all(texts[""] > texts.total() / 2 for texts in sites.values(name)):
-        return False
-    return all(any(_read_first_row(source, [name])) for source in sites.sources)
+    for texts in sites.values(name):
+        if sum(rows for text, rows in texts.items() if text.strip()) >= texts.total() / 2:
+            return False
+    return all("".join(_read_first_row(source, [name])).strip() for source in sites.sources)
 
 
 def refuse_label_rows(sites: Sites) -> None:

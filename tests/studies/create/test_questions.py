@@ -344,8 +344,9 @@ class TestInputs:
         write_sites(falls=weigh_in_pounds(), years=weigh_in_pounds() / 7, n_beds=weigh_in_pounds() + 1)
         assert draft(target="falls", exposure="years", **GLM).family == "poisson"
 
-    def test_a_group_that_is_named_once_gets_that_reason(self):
-        write_sites(ward=np.where(ROW % 50, "", choose(["a", "b", "c"])))
+    @pytest.mark.parametrize("blank", ["", " "])
+    def test_a_group_that_is_named_once_gets_that_reason(self, blank):
+        write_sites(ward=np.where(ROW % 50, blank, choose(["a", "b", "c"])))
         with pytest.raises(RequestError, match="only in its first row"):
             draft(inputs=["ward"], **GLM)
         with pytest.raises(RequestError, match="only in its first row"):

@@ -13,15 +13,17 @@ def run_draft(settings, folder, seed=0):
     kind = kind_of(settings)
     learner = kind.learner
     generator = np.random.default_rng(seed)
-    splits = []
+    splits = {}
     for site in settings.roster:
         training, held_out = read_split(folder / f"{site}.csv", kind.table, per_person=settings.protects_persons)
-        splits.append(Split(kind.mark_rows(training, site), held_out))
+        splits[site] = Split(kind.mark_rows(training, site), held_out)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         noise_sd = learner.study.noise_at(planned.share)
-        total = sum(learner.row_sum(round_, state, split) for split in splits)
-        state = learner.advance(round_, state, Total(total + generator.normal(0, noise_sd, planned.size), noise_sd))
+        sums = {site: learner.for_site(site).row_sum(round_, state, split) for site, split in splits.items()}
+        total = sum(sums.values()) + generator.normal(0, noise_sd, planned.size)
+        parts = {site: Total(values, 0.0) for site, values in sums.items()} if kind.table.per_site else {}
+        state = learner.advance(round_, state, Total(total, noise_sd, parts=parts))
     return state
 
 

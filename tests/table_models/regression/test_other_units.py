@@ -136,6 +136,18 @@ def test_an_outcome_with_another_unit_withholds_every_term(tmp_path, sites, opti
     assert {(term.estimate, term.withheld) for term in terms.values()} == {(None, OTHER_UNIT)}
 
 
+def test_each_sites_own_estimate_of_an_input_in_another_unit_is_withheld(tmp_path):
+    tables = simulate(rows=900)
+    settings = draft(tmp_path, tables, EXACT | {"per_site": True, "main_input": "creatinine"}).settings
+    assert [site.estimate > 0 for site in fit_draft(settings, tmp_path)[0].by_site] == [True] * 3
+
+    write_columns(tmp_path / "site1.csv", convert(tables[1], 88.4))
+    by_site = fit_draft(settings, tmp_path)[0].by_site
+    assert [(site.estimate, site.standard_error, site.problem) for site in by_site] == [
+        (None, None, "units differ")
+    ] * 3
+
+
 def test_an_input_that_is_0_at_one_site_has_one_unit(tmp_path):
     *others, last = simulate()
     settings = draft(tmp_path, [*others, convert(last, 0)], EXACT).settings
