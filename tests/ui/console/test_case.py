@@ -115,6 +115,7 @@ def test_linear_regression_shows_terms_in_the_target_unit(folders):
     smoker, _ = score(folders, "cost", table | {"columns": SMOKER | {"cost": {"kind": "numeric"}}})
     assert "The predicted cost is 9.00" in smoker
     assert "smoker: yes +5.00" in smoker
+    assert "differed by 5.00" in text(ConsoleUser(folders.file("birch")).overview())  # the fit is perfect
 
 
 def test_case_outside_the_criteria_gets_a_warning(folders):

@@ -113,12 +113,12 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
 
     (term,) = terms_by_effect
     formatted_effect = terms.format_effect(effects[term], CI)  # such as "1.52 (95% CI …)"
-    value, interval = formatted_effect.split(" ", 1)
+    value, space, interval = formatted_effect.partition(" ")  # a perfect linear fit has no interval
     contrast = _describe_contrast(terms, term, subject)
     if not terms.estimates.ratio:
         unit = names.unit(design.table.target)
         key_phrase = f"differed by {value} {unit}" if unit else f"differed by {value}"
-        return Answer(f"{contrast}, the mean of {outcome} ", key_phrase, f" {interval}{ending}")
+        return Answer(f"{contrast}, the mean of {outcome} ", key_phrase, f"{space}{interval}{ending}")
     quantity = terms.measure.removesuffix(" ratio")
     verb = "were" if quantity == "odds" else "was"
     before = f"{contrast}, the {quantity} of {outcome} {verb} "
