@@ -419,7 +419,9 @@ def test_raising_rounds_needs_no_client_edit(clinic: Path, run_cli: RunCli) -> N
     change(clinic / "federation.toml", "rounds = 2", "rounds = 21")
     # A huge tolerance stops the run after its first round, which keeps the test short.
     change(clinic / "federation.toml", "[train]", "[stop]\ntolerance = 1000.0\n\n[train]")
-    assert "stopped after 1 round" in run_cli("run", "clinic/federation.toml", status=0)
+    output = run_cli("run", "clinic/federation.toml", status=0)
+    assert "stopped after 1 round" in output
+    assert "live page: fedbucket watch runs/clinic --web" in output
 
 
 def test_missing_device_is_reported_at_startup(clinic: Path, run_cli: RunCli) -> None:
