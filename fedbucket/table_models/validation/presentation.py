@@ -150,11 +150,11 @@ class _ValidationView:
             return Answer(f"With {rows}, ", "no figure can be given", ".")
         first, *others = reported
         # Separate the value from the interval that follows it.
-        value, ending = _format_figure(first, overall.metrics[first], self.interval_label).split(" ", 1)
+        value, space, ending = _format_figure(first, overall.metrics[first], self.interval_label).partition(" ")
         if others:
             second = others[0]
             ending += f", and {_phrase(second)} was {_format_figure(second, overall.metrics[second])}"
-        return Answer(f"In {rows}, ", f"{_phrase(first)} was {value}", f" {ending}.")
+        return Answer(f"In {rows}, ", f"{_phrase(first)} was {value}", f"{space}{ending}.")
 
     def _estimates_by_site(self, name: str) -> dict[str, Estimate]:
         """Return the estimates of the figure `name`, by site. Sites without an estimate are left out."""

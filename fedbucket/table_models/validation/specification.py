@@ -89,10 +89,11 @@ def table_for_model(
     model = load_model(request.model)
     model_table = model.table
     survival = model.table.survival
-    if survival is not None and request.horizon is None:
-        request = replace(request, horizon=survival.horizon)
+    horizon = request.horizon
+    if survival is not None and horizon is None:
+        horizon = survival.horizon
     needs_horizon = survival is not None
-    has_horizon = request.horizon is not None
+    has_horizon = horizon is not None
     if has_horizon != needs_horizon:
         raise RequestError("horizon", "is required for a survival model without its own, and not allowed for any other")
 
@@ -115,7 +116,7 @@ def table_for_model(
     if len(model_table.classes) == 2:
         section["event"] = model_table.positive_class
         section["time"] = survival.time if survival else None
-    table = _build_validation_table(content, section, request)
+    table = _build_validation_table(content, section, replace(request, horizon=horizon))
 
     try:
         check_model(table, model, is_private=False)  # privacy is checked below, to name other fields in the error
@@ -123,7 +124,7 @@ def table_for_model(
         field = "horizon" if survival else "model"  # a survival model fails if the horizon is beyond its time grid
         raise RequestError(field, str(error)) from error
     # A Cox model without a baseline hazard estimates one from each site's rows, which differential privacy rules out.
-    if is_private and request.horizon is not None and model.needs_own_rows:
+    if is_private and horizon is not None and model.needs_own_rows:
         raise RequestError("model", NO_BASELINE_HAZARD, related=["is_private"])
     return table
 
