@@ -40,7 +40,7 @@ UNPINNED_PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(UNPIN
 # Excluded from the functions' requirements: functions train on CPUs, and only PyPI's Linux builds of PyTorch need these.
 CUDA := cuda-bindings cuda-toolkit nvidia-cublas nvidia-cudnn-cu13 nvidia-cusolver nvidia-cusparselt-cu13 nvidia-nccl-cu13 nvidia-nvshmem-cu13 triton
 # Also excluded: only commands use these.
-COMMAND_LIBRARIES := jsonschema-rs wcwidth webencodings
+COMMAND_LIBRARIES := wcwidth webencodings
 RESOLVE = printf '%s\n' $(CUDA) $(COMMAND_LIBRARIES) | $(BIN)/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) --excludes - \
 	--constraint constraints.txt --no-emit-index-url --no-header --no-annotate pyproject.toml
 # Azure gives a function 800 MB for its libraries and a site's data. The libraries would fill that with PyTorch 2.16.

@@ -1,4 +1,4 @@
-"""Compare fine-tuning by default FedAvg with its version 2 and with pooled training, on random jobs. Prints JSON.
+"""Compare fine-tuning by default FedAvg with pooled training, on random jobs. Prints JSON.
 
     python -m benchmarks.random_tuning --seed 1 --jobs 16
 
@@ -27,11 +27,9 @@ from benchmarks.training.small_jobs import join_rows
 from benchmarks.training.tuning_jobs import TEXT_MODEL, TuningJob, draw_job
 from fedbucket.api.script_study import write_script_study
 from fedbucket.api.simulation import simulate
-from fedbucket.studies.create.methods import LOCAL_ADAMW
 
 Measures = dict[str, float]
 
-_VERSIONS: Mapping[str, Mapping[str, int]] = {"version_2": {"fedavg_version": 2}, "default": {}}
 _EPOCHS = 20
 _BATCH_SIZE = 32
 _POOLED_RATES = (3e-4, 2e-3)
@@ -89,15 +87,14 @@ def train_pooled(job: TuningJob) -> Measures:
     return max(results, key=lambda measures: measures["score"])
 
 
-def train_federated(job: TuningJob, method: str) -> Measures:
+def train_federated(job: TuningJob) -> Measures:
     """Return the measures of FedAvg. Secure aggregation is left out, because it would only cost time."""
 
     def write_unmasked(folder: Path, request: Any, *arguments: Any) -> Any:
         return write_script_study(folder, replace(request, masked=False), *arguments)
 
     with (
-        patch.dict(LOCAL_ADAMW.train, _VERSIONS[method]),  # `simulate` has no argument for these two
-        patch.object(simulate, "write_script_study", write_unmasked),
+        patch.object(simulate, "write_script_study", write_unmasked),  # `simulate` has no argument for this
         warnings.catch_warnings(action="ignore", category=fedbucket.StudyWarning),
     ):
         run = fedbucket.simulate(_build(job), job.sites, epsilon=None, local_epochs=1, baselines=False, quiet=True)
@@ -105,9 +102,9 @@ def train_federated(job: TuningJob, method: str) -> Measures:
 
 
 def summarise(results: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return each method's medians over these jobs, and the default's largest loss against version 2."""
+    """Return each method's medians over these jobs."""
     summary: dict[str, Any] = {"jobs": len(results)}
-    for method in ("pooled", *_VERSIONS):
+    for method in ("pooled", "default"):
         gaps = [result["pooled"]["score"] - result[method]["score"] for result in results]
         summary[method] = {
             "median_gap": median(gaps),
@@ -116,7 +113,6 @@ def summarise(results: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             "ratio_error": median(abs(result[method]["ratio"] - 1) for result in results),
             "overconfidence": median(result[method]["overconfidence"] for result in results),
         }
-    summary["largest_loss"] = max(result["version_2"]["score"] - result["default"]["score"] for result in results)
     return summary
 
 
@@ -129,8 +125,7 @@ def main(seed: int, jobs: int, out: Path | None) -> None:
     for number in range(jobs):
         job = draw_job(seed, number)
         result = {"model": job.model, "change": job.change, "sites": len(job.sites), "difference": job.difference}
-        federated = {method: train_federated(job, method) for method in _VERSIONS}
-        results.append({**result, "pooled": train_pooled(job), **federated})
+        results.append({**result, "pooled": train_pooled(job), "default": train_federated(job)})
         click.echo(f"{number}: {results[-1]}", err=True)
     groups = {
         "images": [result for result in results if result["model"] != TEXT_MODEL],

@@ -15,7 +15,7 @@ from fedbucket.protocol.errors import NotFound, RunStopped
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings, flatten_settings
 from fedbucket.protocol.settings.current_methods import METHOD_SETTINGS
-from fedbucket.protocol.settings.retired import LAST_RELEASE, list_retired
+from fedbucket.protocol.settings.retired import find_last_release, list_retired
 from fedbucket.protocol.stores import exists
 from fedbucket.reports.runs.folder import RunFolder
 
@@ -69,5 +69,6 @@ def _explain_stop(run: RunFolder, stored: FederationSettings) -> str:
     if exists(run.parent, str(keys.Finished(stored.name))):
         report = f"`fedbucket report {shell.quote(str(run.path))}`"
         return f"nothing was charged: {run.path} already holds these statistics, which {report} shows. {_SPEND_AGAIN}"
-    finisher = f"fedbucket {LAST_RELEASE}" if list_retired(stored) else "the draft with which they began"
+    retired = list_retired(stored)
+    finisher = f"fedbucket {find_last_release(retired)}" if retired else "the draft with which they began"
     return f"nothing was charged: {run.path} holds these statistics unfinished, and needs {finisher}. {_SPEND_AGAIN}"

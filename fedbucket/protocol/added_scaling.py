@@ -28,7 +28,6 @@ PADDED_SCALING = "padded_scaling"  # also scales the zeros with which its parent
 TARGET_SCALING = "target_scaling"  # turns its parent's output z into centre + scale·z
 BATCH_SCALING = "batch_scaling"  # replaces its parent, a batch normalisation of raw inputs, so it is always used
 INPUT_KINDS = (INPUT_SCALING, PADDED_SCALING)
-ADDED_SCALING_VERSION = "0.13.0"  # the first fedbucket that reads such a model
 
 LARGE_VALUE = 5.0
 HUGE_VALUE = 100.0

@@ -1,5 +1,6 @@
 """Record the version of fedbucket that a study needs, in a form that parties with older versions can read."""
 
+import re
 from typing import Annotated
 
 from pydantic import ConfigDict, Field, ValidationError
@@ -9,7 +10,6 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Message, find, sha256
 from fedbucket.protocol.errors import InvalidDocument, UpgradeNeeded
 from fedbucket.protocol.settings import FederationName, Identifier
-from fedbucket.protocol.settings.releases import parse_version
 from fedbucket.protocol.stores import Store
 
 Version = Annotated[str, Field(pattern=r"^[0-9]{1,6}(\.[0-9]{1,6}){2}[0-9a-z.+-]{0,40}$")]
@@ -25,7 +25,7 @@ class Extensible(Message):
 
 
 class Requirement(Extensible):
-    """`public/version.json`: the oldest version with which a party can take part in a study.
+    """`public/version.json`: the version that has proposed a study. No party with an older one takes part.
 
     Attributes:
         roster: the study's clients. A member that cannot parse the study's settings can still see if it is among them.
@@ -34,6 +34,14 @@ class Requirement(Extensible):
     federation: FederationName
     version: Version
     roster: tuple[Identifier, ...]
+
+
+def parse_version(version: str) -> tuple[int, ...]:
+    """Return a version's leading numbers, for comparisons: "0.10.2rc1" gives (0, 10, 2)."""
+    numbers = re.match(r"[0-9]+(\.[0-9]+)*", version)
+    if numbers:
+        return tuple(map(int, numbers[0].split(".")))
+    return ()
 
 
 def is_older(version: str, other: str) -> bool:

@@ -9,7 +9,6 @@ from torch import nn
 
 from benchmarks.training import random_tuning
 from benchmarks.training.tuning_jobs import TuningJob, divide_rows
-from fedbucket.networks.pytorch.fixed_statistics import plan_statistics
 
 GROUPS = torch.arange(4000) % 4
 
@@ -35,31 +34,22 @@ def test_a_masks_score_leaves_out_the_background():
     assert random_tuning.measure_outputs(logits, torch.tensor([[[0, 0], [0, 1]]]))["score"] == pytest.approx(2 / 3)
 
 
-def test_the_summary_has_the_gaps_and_the_largest_loss():
+def test_the_summary_has_the_gaps():
     def result(*scores):
         others = {"log_loss": 1.0, "ratio": 0.8, "overconfidence": 0.0}
         return {method: others | {"score": score} for method, score in zip(methods, scores, strict=True)}
 
-    methods = ("pooled", "version_2", "default")
-    summary = random_tuning.summarise([result(0.9, 0.5, 0.8), result(0.8, 0.7, 0.65), result(0.7, 0.4, 0.7)])
-    assert summary["version_2"]["median_gap"] == pytest.approx(0.3)
+    methods = ("pooled", "default")
+    summary = random_tuning.summarise([result(0.9, 0.8), result(0.8, 0.65), result(0.7, 0.7)])
     assert summary["default"]["median_gap"] == pytest.approx(0.1)
-    assert summary["largest_loss"] == pytest.approx(0.05)
+    assert summary["default"]["largest_gap"] == pytest.approx(0.15)
 
 
 @pytest.mark.lengthy
-def test_each_method_trains_with_its_own_version(monkeypatch):
+def test_the_federated_model_learns():
     def draw(rows):
         inputs = torch.randn(rows, 2, generator=torch.Generator().manual_seed(rows))
         return inputs, (inputs[:, 0] > 0).long()
 
-    def record_version(module, settings, *arguments):
-        versions.append(settings.train.fedavg_version)
-        return plan_statistics(module, settings, *arguments)
-
-    versions = []
-    monkeypatch.setattr("fedbucket.networks.pytorch.round_training.plan_statistics", record_version)
     job = TuningJob("linear", "new head", "alike", lambda: nn.Linear(2, 2), {"a": draw(40), "b": draw(41)}, draw(200))
-    scores = [random_tuning.train_federated(job, method)["score"] for method in ("version_2", "default")]
-    assert min(scores) > 0.9
-    assert versions == [2] * 40 + [3] * 40
+    assert random_tuning.train_federated(job)["score"] > 0.9

@@ -34,8 +34,8 @@ from tests.support.checkout import ROOT
 FIXTURES = Path(__file__).with_name("fixtures")
 TASK_COMMITS = ("2dafca3", "857a6ba")
 TABLE_COMMITS = tuple(table_studies.STUDIES)
-RELEASE = "0.12.0"
-RELEASE_COMMIT = "9effcb08d"
+RELEASE = "0.13.0"
+RELEASE_COMMIT = "fc6903282"
 COMMITS = (*TASK_COMMITS, *TABLE_COMMITS, RELEASE_COMMIT)
 # The runs of `TASK_COMMITS` have these clients, rounds and ε.
 CLIENTS = ("hospital-a", "hospital-b", "hospital-c")
@@ -53,11 +53,11 @@ _OUTCOME = ("--target", "outcome", *_FILES)
 # The options of `new` for further drafts, of which only the settings are recorded.
 DRAFTS = (
     (),
-    ("--epsilon", "4"),
+    ("--no-privacy",),
     ("--epsilon", "4", "--mechanism", "dp-sgd"),
     ("--epsilon", "4", "--protect", "client"),
-    ("--secure-aggregation",),
-    *(("--template", name) for name in ("image", "text", "lora-text", "sklearn")),
+    ("--no-privacy", "--no-secure-aggregation"),
+    *(("--template", name, "--no-privacy") for name in ("image", "text", "lora-text", "sklearn")),
     *(("--template", name, "--epsilon", "4") for name in ("image", "text", "lora-text")),
     _OUTCOME,
     (*_OUTCOME, "--no-privacy"),

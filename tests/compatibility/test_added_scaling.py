@@ -1,16 +1,13 @@
-"""The last release knows no added scaling: its parties stop, nothing is lost, and its studies keep their tensors."""
+"""The last release lacks today's scaling: its parties stop, nothing is lost, and its studies keep their tensors."""
 
 import json
 
 import pytest
-from torch.nn import MSELoss
 
 from fedbucket.protocol.added_scaling import list_added_layers
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.weights import layout
-from tests.compatibility.mixed_consortium import MixedConsortium, open_versions
-from tests.compatibility.table_studies import SITES
-from tests.support.neural.raw_data import build_first_model, build_linear
+from tests.compatibility.mixed_consortium import open_versions
 
 pytestmark = pytest.mark.lengthy
 
@@ -59,17 +56,6 @@ def test_a_repeated_start_keeps_the_stored_model(versions, tmp_path, first):
     assert "different initial model" in current(tmp_path, "start", DRAFT, "--parent", url, *TASK_OPTION, expected=1)
 
 
-def test_a_consortium_needs_this_release(versions, tmp_path):
-    released, current = versions
-    consortium = MixedConsortium(tmp_path, released, current, [released, current, current])
-    consortium.poll()
-    draft(released, tmp_path)
-    refusal = current(
-        tmp_path, "start", DRAFT, "--parent", consortium.url, "--purpose", "Why?", *TASK_OPTION, expected=1
-    )
-    assert f"needs fedbucket 0.14.0 or later, so {SITES[0]}" in refusal
-
-
 def prepare_clients(run, root, url):
     """Give the draft's sites their own state and the parent bucket, and return their files."""
     digest = sha256(run(root, "settings", DRAFT).encode())
@@ -93,15 +79,6 @@ def test_a_site_of_the_release_stops_before_a_charge(versions, tmp_path):
     assert list_added_layers(layout.load(read_first_model(tmp_path)))
     assert "the scales in the global model" in released(tmp_path, "client", "run", first, "--once", expected=1)
     assert read_spent(released, tmp_path, first) == 0
-
-
-def test_the_release_does_not_start_such_a_regression(versions, tmp_path):
-    released, _ = versions
-    url = draft(released, tmp_path)
-    (tmp_path / "init.safetensors").write_bytes(layout.dump(build_first_model(build_linear(), MSELoss()), {}))
-    refusal = released(tmp_path, "start", DRAFT, "--parent", url, "--init", "init.safetensors", expected=1)
-    assert "expected one Standardize layer" in refusal
-    assert not list(tmp_path.glob("parent/**/*.json"))
 
 
 def test_an_aggregator_of_the_release_stops_and_the_paid_round_counts_after_its_upgrade(versions, tmp_path):

@@ -1,4 +1,4 @@
-"""The last release and this checkout work together in one consortium, also if its parties upgrade in mid-study."""
+"""A study that the last release has proposed finishes while its parties upgrade. A new study needs this version."""
 
 import json
 
@@ -31,12 +31,11 @@ def versions(tmp_path_factory):
         yield runners
 
 
-@pytest.fixture(scope="module", params=["released parent", "current parent"])
-def consortium(request, versions, tmp_path_factory):
-    """One member runs the parent's version, and two run the other version."""
+@pytest.fixture(scope="module")
+def consortium(versions, tmp_path_factory):
+    """Two members have upgraded, unlike the coordinator and the third."""
     released, current = versions
-    parent, other = versions if request.param == "released parent" else (current, released)
-    return MixedConsortium(tmp_path_factory.mktemp("mixed").resolve(), released, parent, (other, parent, other))
+    return MixedConsortium(tmp_path_factory.mktemp("mixed").resolve(), released, released, (current, released, current))
 
 
 @pytest.mark.parametrize("first", ["parent", "sites"])
@@ -66,7 +65,7 @@ def test_a_repeated_start_keeps_what_the_release_published(versions, tmp_path, o
     consortium = MixedConsortium(tmp_path.resolve(), released, released, [released] * 3)
     consortium.start("study", "pilot/federation.toml", *options)
     published = {path: path.read_bytes() for path in (tmp_path / "parent").rglob("*") if path.is_file()}
-    assert json.loads((tmp_path / "parent/grove/public/study/version.json").read_text())["version"] != RELEASE
+    assert json.loads((tmp_path / "parent/grove/public/study/version.json").read_text())["version"] <= RELEASE
 
     consortium.parent = current
     consortium.start("study", "pilot/federation.toml", *options)
@@ -75,26 +74,27 @@ def test_a_repeated_start_keeps_what_the_release_published(versions, tmp_path, o
 
 
 def test_a_network_keeps_its_method(consortium):
-    consortium.released(consortium.root, "new", "net", "--rounds", 4)
+    consortium.released(consortium.root, "new", "net", "--no-privacy", "--rounds", 4)
     for folder in ("net", *(f"{site}/tasks" for site in SITES)):
         (consortium.root / folder).mkdir(exist_ok=True)
         (consortium.root / folder / "task.py").write_text(NORMALISED_TASK)
     consortium.run_study("net", "net/federation.toml", "--task", "net/task.py")
     consortium.assert_complete("net")
-    assert read_settings(open_store(consortium.url), "grove.net").train.fedavg_version == 2
-
-
-def test_the_release_refuses_version_3_of_fedavg(versions, tmp_path):
-    released, current = versions
-    consortium = MixedConsortium(tmp_path.resolve(), released, current, [released] * 3)
-    current(consortium.root, "new", "net", "--no-privacy", "--rounds", 4)
-    (consortium.root / "net/task.py").write_text(NORMALISED_TASK)
-    consortium.start("net", "net/federation.toml", "--task", "net/task.py")
     assert read_settings(open_store(consortium.url), "grove.net").train.fedavg_version == 3
 
-    options = ("--study", "net", "--yes", "--fingerprint", consortium.fingerprint)
+
+def test_the_release_refuses_a_study_of_this_version(versions, tmp_path):
+    released, current = versions
+    consortium = MixedConsortium(tmp_path.resolve(), released, current, [released] * 3)
+    consortium.start("risk", "pilot/federation.toml")  # no member has sent a heartbeat yet
+
+    options = ("--study", "risk", "--yes", "--fingerprint", consortium.fingerprint)
     refusal = released(consortium.root / "a", "approve", "client.toml", *options, expected=1)
     assert fedbucket.__version__ in refusal
+
+    consortium.poll()
+    start = ("start", "pilot/federation.toml", "--name", "next", "--parent", consortium.url, "--purpose", "Why?")
+    assert f"needs fedbucket {fedbucket.__version__}" in current(consortium.root, *start, expected=1)
 
 
 def test_private_masked_model_is_the_same_at_every_member(consortium):

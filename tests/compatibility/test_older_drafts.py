@@ -1,4 +1,4 @@
-"""A draft that was written by hand for the last release now gets other methods. What it has stored is not affected."""
+"""A draft that omits its methods gets today's. What an earlier draft has stored is not affected."""
 
 import json
 import re
@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 
 import fedbucket
+from fedbucket.local.simulator import Simulator
 from fedbucket.protocol.errors import SettingsError
-from tests.compatibility.mixed_consortium import MixedConsortium, open_versions
+from fedbucket.protocol.settings import current_methods, retired
+from fedbucket.ui.cli import main
+from tests.compatibility.mixed_consortium import open_versions
 from tests.compatibility.table_studies import GLM, SITES, write_tables
 
 pytestmark = pytest.mark.lengthy
@@ -46,12 +49,6 @@ def read_files(folder):
     return {path: path.read_bytes() for path in Path(folder).rglob("*.json")}
 
 
-def test_the_release_refuses_a_new_draft(commands):
-    released, current = commands
-    current("new", "study", "--from", *FILES)
-    assert "format: no such field" in released("settings", DRAFT, expected=1)
-
-
 @pytest.mark.parametrize("options", [(), ("--no-privacy",), ("--from", *FILES), (*GLM, "--from", *FILES)])
 def test_new_writes_no_method_and_no_rate_that_means_automatic(commands, options):
     _, current = commands
@@ -62,10 +59,11 @@ def test_new_writes_no_method_and_no_rate_that_means_automatic(commands, options
 
 def test_a_run_resumes_with_its_stored_methods_and_pins(commands):
     released, current = commands
-    released("new", "study", "--rounds", 3)
-    delete_lines(FEDAVG_VERSIONS)
+    released("new", "study", "--no-privacy", "--rounds", 3)
+    add_line(DRAFT, "[train]", "moment_weights = false")
     Path("study/local.toml").write_text("baselines = false\n")
     summary = json.loads(released("run", DRAFT, "--json"))
+    delete_lines(["moment_weights"])
     for client in Path("study/clients").glob("*.toml"):
         add_line(client, "[[agreement]]", f'settings_sha256 = "{summary["settings_sha256"]}"')
     public = Path("runs/study/buckets/parent/study/public")
@@ -84,9 +82,10 @@ def test_a_run_resumes_with_its_stored_methods_and_pins(commands):
 def test_a_repeated_start_keeps_the_stored_methods(commands):
     released, current = commands
     released("new", "study", *GLM, "--from", *FILES)
-    delete_lines(["prior"])
+    add_line(DRAFT, "[table.glm]", 'prior = "normal"')
     start = ("start", DRAFT, "--parent", Path("parent").resolve().as_uri(), "--task", "table", "--yes")
     released(*start)
+    delete_lines(["prior"])
     published = read_files("parent")
     current(*start)
     assert read_files("parent") == published
@@ -95,47 +94,25 @@ def test_a_repeated_start_keeps_the_stored_methods(commands):
     assert 'table.glm.prior: "cauchy" here' in current(*start, expected=1)
 
 
-def test_a_repeated_proposal_keeps_the_stored_version_of_an_exact_fit(versions, tmp_path):
-    released, current = versions
-    consortium = MixedConsortium(tmp_path.resolve(), released, released, [released] * 3)
-    consortium.draft("odds", *GLM, "--no-privacy", "--no-site-effects")
-    consortium.start("odds", "odds/federation.toml")
-    published = read_files(tmp_path / "parent")
-    consortium.parent = current
-    consortium.start("odds", "odds/federation.toml")
-    assert read_files(tmp_path / "parent") == published
-
-    consortium.start("again", "--from", "odds")
-    files = [tmp_path / f"parent/grove/public/{name}/federation.json" for name in ("odds", "again")]
-    assert [json.loads(file.read_text())["table"]["glm"]["version"] for file in files] == [2, 4]
-
-
-def test_a_private_regression_of_the_release_starts_with_its_own_rounds(versions, tmp_path):
-    released, current = versions
-    consortium = MixedConsortium(tmp_path.resolve(), released, released, [released] * 3)
-    consortium.draft("odds", *GLM)
-    consortium.parent = current
-    consortium.start("odds", "odds/federation.toml")
-    published = json.loads((tmp_path / "parent/grove/public/odds/federation.json").read_text())
-    assert published["table"]["glm"]["version"] == 2
-
-
-@pytest.mark.parametrize("omitted", [(), ("holdout",)], ids=["from new", "by hand"])
-def test_repeated_statistics_open_the_stored_result(commands, omitted):
+def test_repeated_statistics_open_the_stored_result(commands):
     released, current = commands
     released("new", "study", "--from", *FILES)
-    delete_lines(("learned", *omitted))
+    delete_lines(["learned"])
     first = json.loads(released("statistics", DRAFT, "--json"))
     ledgers = read_files("runs/study/private")
     assert json.loads(current("statistics", DRAFT, "--json"))["columns"] == first["columns"]
     assert read_files("runs/study/private") == ledgers
 
 
-def test_repeated_statistics_of_a_retired_method_charge_nothing(commands):
-    released, current = commands
-    released("new", "study", "--from", *FILES)
-    delete_lines(("learned", *TABLE_VERSIONS))
-    released("statistics", DRAFT)
+def test_repeated_statistics_of_a_retired_method_charge_nothing(commands, monkeypatch):
+    _, current = commands
+    current("new", "study", "--from", *FILES)
+    delete_lines(["learned"])
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(current_methods, "NEWEST_RANGE_METHOD", 1)
+        earlier_release.setattr(retired, "_find_in_table", lambda *_: ())
+        earlier_release.setattr("fedbucket.local.statistics.Pool", Simulator)  # in this process
+        main(["statistics", str(DRAFT)], standalone_mode=False)
     ledgers = read_files("runs/study/private")
 
     refusal = current("statistics", DRAFT, expected=1)
@@ -145,7 +122,7 @@ def test_repeated_statistics_of_a_retired_method_charge_nothing(commands):
     current("report", stored)
 
     next(stored.rglob("finished.json")).unlink()
-    assert "unfinished, and needs fedbucket 0.12.0" in current("statistics", DRAFT, expected=1)
+    assert "unfinished, and needs fedbucket 0.13.0" in current("statistics", DRAFT, expected=1)
 
     shutil.move(stored, "elsewhere")
     current("statistics", DRAFT)

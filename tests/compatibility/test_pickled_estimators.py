@@ -13,13 +13,14 @@ from click.testing import CliRunner
 
 import fedbucket
 from fedbucket.convert_estimator import main
-from tests.compatibility.make_fixtures import COMMITS, RELEASE_COMMIT, open_fixture
+from tests.compatibility.make_fixtures import COMMITS, open_fixture
 from tests.compatibility.pickled_estimators import predict
 
 # The fixtures hold pipelines of the scikit-learn of their time, which warns of another version.
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore:Trying to unpickle estimator")]
 
 FIRST_COMMIT = "26c7432b"  # 0.4.0
+LAST_COMMIT = "9effcb08d"  # 0.12.0; later pickles need no conversion
 
 
 def unpack(commit, folder):
@@ -39,7 +40,7 @@ def list_texts(file):
     return {argument for _, argument, _ in pickletools.genops(file.read_bytes()) if isinstance(argument, str)}
 
 
-@pytest.mark.parametrize("commit", COMMITS[COMMITS.index(FIRST_COMMIT) :])
+@pytest.mark.parametrize("commit", COMMITS[COMMITS.index(FIRST_COMMIT) : COMMITS.index(LAST_COMMIT) + 1])
 def test_converted_estimators_predict_the_same(commit, tmp_path):
     predictions = unpack(commit, tmp_path)
     assert {"private", "regressor", "glm", "trees", "from-model"} <= predictions.keys()
@@ -67,11 +68,11 @@ def test_conversion_removes_the_exact_figures_of_the_first_release(tmp_path):
     assert "exact_rows" not in list_texts(convert(old))
 
 
-def test_an_old_pickle_names_the_command_that_converts_it(tmp_path):
-    unpack(RELEASE_COMMIT, tmp_path)
+def test_the_command_converts_an_old_pickle(tmp_path):
+    unpack(LAST_COMMIT, tmp_path)
     old = tmp_path / "private.pickle"
     command = "python -m fedbucket.convert_estimator"
-    with pytest.raises(fedbucket.FedbucketError, match=command):
+    with pytest.raises(ModuleNotFoundError, match="fedbucket"):
         joblib.load(old)
     subprocess.run([sys.executable, *command.split()[1:], old, tmp_path / "new"], check=True, capture_output=True)
     assert joblib.load(tmp_path / "new").classes_.tolist() == [False, True]
@@ -95,7 +96,7 @@ def test_another_file_is_refused(tmp_path, content, problem):
 
 
 def test_no_file_is_replaced(tmp_path):
-    unpack(RELEASE_COMMIT, tmp_path)
+    unpack(LAST_COMMIT, tmp_path)
     old = tmp_path / "private.pickle"
     content = old.read_bytes()
     result = CliRunner().invoke(main, [str(old), str(old)])

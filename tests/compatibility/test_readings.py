@@ -1,4 +1,4 @@
-"""Stored studies and models keep their reading of cells, and the real release 0.12.0 refuses the new one."""
+"""Stored studies and models keep their reading of cells, and the last release refuses the new one."""
 
 import json
 import os
@@ -32,6 +32,7 @@ from tests.compatibility.table_studies import (
 
 pytestmark = pytest.mark.lengthy
 
+SECOND_READING = "9effcb08d"
 NEW_MARK = {"version": 4, "needs_fedbucket": "0.14.0"}
 SAVED_MODEL = "a/models/grove.study/model.safetensors"
 USES_OF_OWN_ROWS = [
@@ -99,7 +100,7 @@ def remove_marks(folder):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.parametrize(("origin", "version"), [("release", 2), ("current", 4)])
+@pytest.mark.parametrize(("origin", "version"), [("release", 3), ("current", 4)])
 def test_every_use_of_a_study_has_its_reading(origin, version, readings):
     if origin == "release":
         unpack_study(f"{RELEASE_COMMIT}/consortium-unfinished")
@@ -121,11 +122,13 @@ def test_every_use_of_a_study_has_its_reading(origin, version, readings):
         assert set(readings) == {version}, name
 
 
-@pytest.mark.parametrize("name", ["mlp", "survival-exact"])
-@pytest.mark.parametrize(("origin", "version"), [("release", 2), ("current", 4)])
-def test_a_runs_model_predicts_with_its_reading(name, origin, version, readings):
-    if origin == "release":
-        unpack_study(f"{RELEASE_COMMIT}/{name}-unfinished")
+@pytest.mark.parametrize(
+    ("name", "commit", "version"),
+    [("mlp", SECOND_READING, 2), ("survival-exact", RELEASE_COMMIT, 3), ("mlp", None, 4), ("survival-exact", None, 4)],
+)
+def test_a_runs_model_predicts_with_its_reading(name, commit, version, readings):
+    if commit:
+        unpack_study(f"{commit}/{name}-unfinished")
     else:
         write_draft(name)
     finish(name)
@@ -167,7 +170,7 @@ def test_an_approved_declaration_of_a_retired_reading_is_refused(caplog):
 
 
 def test_a_stand_alone_study_is_evaluated_with_its_reading(readings):
-    unpack_study(f"{RELEASE_COMMIT}/additive-finished")
+    unpack_study(f"{SECOND_READING}/additive-finished")
     client = Path("study/clients/a.toml")
     settings = tomllib.loads(client.read_text()) | {"state": Path("run/private/a").resolve().as_uri()}
     settings["agreement"][0]["parent"] = Path("run/buckets/parent").resolve().as_uri()
@@ -200,20 +203,22 @@ def test_a_local_run_with_a_retired_reading_is_refused():
 
 @pytest.fixture
 def consortium(versions, tmp_path):
-    """Three members that run the release, under a current coordinator."""
+    """Three members that run the release, whose coordinator has upgraded since its proposal."""
     released, current = versions
-    consortium = MixedConsortium(tmp_path.resolve(), released, current, [released] * 3)
+    consortium = MixedConsortium(tmp_path.resolve(), released, released, [released] * 3)
     replace_in(consortium.root / "pilot/federation.toml", r"^rounds = \d+", "rounds = 3")
     consortium.start("risk", "pilot/federation.toml")
+    consortium.parent = current
     return consortium
 
 
-def test_a_retired_study_stalls_no_other_and_the_release_finishes_it(consortium, versions):
+def test_a_retired_study_stalls_no_other(consortium, versions):
     released, current = versions
     consortium.approve("risk")
     consortium.advance("risk", until="models/000002.safetensors")
     consortium.poll()  # the sites unmask the round that they have answered
     remove_marks("a")
+    consortium.parent = released
     consortium.start("count", "pilot/federation.toml", "--counts")
     consortium.approve("count")
     for _ in range(6):
@@ -222,9 +227,6 @@ def test_a_retired_study_stalls_no_other_and_the_release_finishes_it(consortium,
         for site in ("b", "c"):
             released(consortium.root / site, "client", "run", "client.toml", "--once")
     assert Path("parent/grove/public/count/finished.json").exists()
-
-    consortium.advance("risk")
-    consortium.assert_complete("risk")
 
 
 def test_an_old_function_stops_beside_a_new_approver_until_it_is_upgraded(consortium, versions):
@@ -239,7 +241,7 @@ def test_an_old_function_stops_beside_a_new_approver_until_it_is_upgraded(consor
         logs += [
             released(consortium.root / site, "client", "run", "client.toml", "--once", expected=None) for site in SITES
         ]
-    assert any("needs_fedbucket" in log for log in logs)
+    assert any("0.14.0" in log for log in logs)
     assert not any("releases" in path.parts for path in list_spending("a"))
     assert consortium.read_ledger("a")["epsilon_spent"] == 0
 
@@ -256,39 +258,8 @@ def test_a_new_function_keeps_an_old_approvers_reading(consortium, versions):
     consortium.approve("risk")
     consortium.members = dict.fromkeys(SITES, current)
     consortium.advance("risk", until="models/000002.safetensors")
-    assert read_marks("a", "risk") == [{"version": 2}] * 2
+    assert read_marks("a", "risk") == [{"version": 3, "needs_fedbucket": "0.13.0"}] * 2
 
     consortium.members["a"] = released  # the release can take over again
     consortium.advance("risk")
     consortium.assert_complete("risk")
-
-
-def test_the_release_does_not_continue_what_this_version_began(versions, monkeypatch):
-    released, _ = versions
-    # With the release's method, only the reading of cells can stop it.
-    monkeypatch.setattr("fedbucket.protocol.settings.current_methods.CLASS_LEVEL_METHOD", 2)
-    write("consortium", finished=False)
-    advance_to_open_round()
-    for path in Path("a/private/a/approvals").rglob("reading.json"):  # leave the private state's mark alone to stop it
-        path.write_text('{"version": 2}')
-    before = list_spending("a")
-    assert "needs_fedbucket" in released(Path("a").resolve(), "client", "run", "client.toml", "--once", expected=1)
-    assert list_spending("a") == before
-
-
-@pytest.mark.parametrize("model", ["additive", "logistic"])
-def test_an_old_coordinators_function_carries_the_models_reading(versions, tmp_path, model, readings):
-    released, current = versions
-    consortium = MixedConsortium(tmp_path.resolve(), released, current, [released, current, released])
-    consortium.draft("draft", "--target", "outcome", "--model", model)
-    replace_in(consortium.root / "draft/federation.toml", r"^rounds = \d+", "rounds = 6")
-    replace_in(consortium.root / "draft/federation.toml", r"^learned = .*", "")
-    consortium.start("risk", "draft/federation.toml")
-    consortium.parent = released
-    consortium.approve("risk")
-    consortium.advance("risk")
-    consortium.assert_complete("risk")
-
-    predictions = fedbucket("predict", "a/models/grove.risk", "new.csv")
-    assert set(readings) == {4}
-    assert predictions == released(consortium.root, "predict", "a/models/grove.risk", "new.csv")

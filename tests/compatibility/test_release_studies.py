@@ -76,4 +76,4 @@ def test_the_networks_have_the_newest_methods():
     assert read_federation(Path("study/federation.toml")).is_self_tuning
     with open_fixture(f"{RELEASE_COMMIT}/task-exact-finished") as content:
         published = json.loads(content.read("run/buckets/parent/study/public/federation.json"))
-    assert published["train"]["fedavg_version"] == 2
+    assert published["train"]["fedavg_version"] == 3

@@ -1,4 +1,4 @@
-"""Table studies from before 0.12.0 (see `table_studies`) open, give the same figures, and keep their cost.
+"""Table studies from before the last release (see `table_studies`) open, give the same figures, and keep their cost.
 
 One with a retired method is neither verified nor continued.
 """
@@ -16,7 +16,7 @@ from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.local.statistics import describe_published
 from fedbucket.protocol import keys
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.settings.retired import list_retired
+from fedbucket.protocol.settings.retired import find_last_release, list_retired
 from fedbucket.protocol.stores import open_store
 from fedbucket.ui.cli import main
 from tests.compatibility.json_fields import field_names
@@ -32,6 +32,7 @@ UNFINISHED = [
     ("92789b4a", "consortium"),
     ("987c6d0a", "rescaled"),
     ("0bbc65ba9", "glm"),
+    *(("9effcb08d", name) for name in ("glm", "glm-exact", "task-exact", "consortium")),
 ]
 
 
@@ -251,7 +252,7 @@ def test_a_finished_study_verifies_unless_it_is_retired(commit, name):
     store, settings = open_study(name)
     verify = ("verify", store.url, "--study", settings.name)
     if list_retired(settings):
-        assert "fedbucket 0.12.0" in assert_refused(*verify)
+        assert f"fedbucket {find_last_release(list_retired(settings))}" in assert_refused(*verify)
     else:
         assert ", 0 bad" in fedbucket(*verify)
 
@@ -303,7 +304,8 @@ def test_an_unfinished_retired_study_is_refused_and_can_be_stopped(commit, name)
     store, settings = open_study(name)
     state = read_state(name)
     assert_same_state(state, earlier)
-    assert "fedbucket 0.12.0" in state["status"]["retired"]
+    finisher = "fedbucket 0.13.0" if commit == "9effcb08d" else "fedbucket 0.12.0"
+    assert finisher in state["status"]["retired"]
     before = list_round_objects()
 
     assert "retired method" in assert_refused("parent", "run", store.url, "--once")
@@ -311,7 +313,7 @@ def test_an_unfinished_retired_study_is_refused_and_can_be_stopped(commit, name)
         for site in SITES:
             CliRunner().invoke(main, ["client", "run", f"{site}/client.toml", "--once"], catch_exceptions=False)
     elif name not in COUNTING:
-        assert "fedbucket 0.12.0" in assert_refused(*RUN)
+        assert finisher in assert_refused(*RUN)
     assert list_round_objects() == before
 
     fedbucket("stop", store.url, "--study", settings.name, "--yes")
@@ -337,3 +339,10 @@ def test_a_member_can_withdraw_from_a_retired_study():
 def test_rows_are_not_split_again_for_a_retired_study(command):
     unpack_study("92789b4a/consortium-finished")
     assert "fedbucket 0.12.0" in assert_refused("client", command, "a/client.toml", "--study", "study")
+
+
+@pytest.mark.parametrize("command", [("evaluate",), ("personalize", "--out", "own.safetensors")])
+def test_a_finished_study_of_a_second_version_is_still_used_on_own_rows(command):
+    unpack_study("9effcb08d/consortium-finished")
+    assert list_retired(open_study("consortium")[1])
+    assert "AUC" in fedbucket("client", *command, "a/client.toml", "--study", "study")

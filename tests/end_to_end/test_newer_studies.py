@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from fedbucket import __version__
 from fedbucket.aggregator.studies import open_study, propose
 from fedbucket.client.consortium import relay
 from fedbucket.protocol import keys
@@ -92,7 +93,8 @@ def test_a_newer_study_of_other_members_is_not_mentioned(tmp_path, caplog):
 def test_required_version_applies_to_readable_settings():
     consortium = Consortium()
     settings = consortium.settings()
-    propose(consortium.bucket, settings, model_file(settings, 0, FIRST), "9.1.0")
+    with patch("fedbucket.aggregator.studies.__version__", "9.1.0"):
+        propose(consortium.bucket, settings, model_file(settings, 0, FIRST))
     consortium.approve(settings)
     for client in settings.roster:
         relay.sweep(consortium.member(client))
@@ -121,11 +123,11 @@ def test_a_study_can_leave_out_the_outdated_member(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("lyon", "genoa", "porto")
-    with patch(REPORTED_VERSION, "0.11.0"):
+    with patch(REPORTED_VERSION, "0.13.0"):
         parties.run("lyon", "client run client.toml --once")
     assert "--without" in parties.parent("start federation.toml --purpose why", status=1)
-    parties.parent("start federation.toml --purpose why --without lyon --set table.method=2")
-    assert read_requirement(parties.store, "cardio.readmission").version == "0.12.0"
+    parties.parent("start federation.toml --purpose why --without lyon")
+    assert read_requirement(parties.store, "cardio.readmission").version == __version__
 
 
 @pytest.mark.lengthy

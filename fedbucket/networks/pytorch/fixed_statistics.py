@@ -14,7 +14,7 @@ from torch.nn import Module
 
 from fedbucket.networks.pytorch.pretrained_layers import list_pretrained
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm
-from fedbucket.protocol.moment_weights import allows_moment_weights, follows_version_3
+from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.scales import USUAL_ROUNDS, list_scaling_layers
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.strategy import Pretrained
@@ -50,9 +50,7 @@ def plan_statistics(module: Module, settings: FederationSettings, model: Layout,
         return PYTORCH_STATISTICS
     is_late = round_ >= _OWN_STATISTICS_SHARE * settings.rounds
     norms = _list_norms(module)
-    pretrained = (
-        _select_pretrained(norms, module, model, settings.strategy.pretrained) if follows_version_3(settings) else ()
-    )
+    pretrained = _select_pretrained(norms, module, model, settings.strategy.pretrained)
     if not pretrained:
         return StatisticsPlan(norms if is_late else ())
 

@@ -13,7 +13,7 @@ from fedbucket.networks.pytorch.sparse_inputs import choose_sparse_factor
 from fedbucket.networks.pytorch.target_scale import adapt_output_layer
 from fedbucket.networks.pytorch.task import Task, seed_torch
 from fedbucket.networks.tasks.local_rates import choose_relative_rate, chooses_local_rates
-from fedbucket.protocol.moment_weights import follows_version_3
+from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.scales import USUAL_ROUNDS
 from fedbucket.protocol.tuning_record import read_tensor_rates
 from fedbucket.protocol.weights import layout
@@ -51,7 +51,7 @@ def choose_rate_factors(
 
     seed_torch(seed)  # a resumed round must find the same scale, also if the examples are augmented
     is_early = assignment.round <= USUAL_ROUNDS  # those before may have fitted `Standardize`
-    if follows_version_3(settings):
+    if allows_moment_weights(settings):
         sparse_factor = choose_sparse_factor(task, module, dataset, device)
         factors = [sparse_factor * factor for factor in factors]
     scale = adapt_output_layer(task, module, dataset, device, may_centre=is_early)

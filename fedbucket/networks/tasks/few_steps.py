@@ -7,7 +7,7 @@ from typing import Any
 from fedbucket.networks.tasks.local_rates import chooses_local_rates
 from fedbucket.networks.tasks.site_steps import FINE_TUNING_STEPS, plan_site_steps
 from fedbucket.networks.tasks.tensor_roles import list_variances
-from fedbucket.protocol.moment_weights import follows_version_3
+from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import count
@@ -19,7 +19,7 @@ _MAX_STEP_RATIO = 3
 def expect_min_steps(settings: FederationSettings, initial: Mapping[str, Any]) -> int:
     """Forecast the `min_steps` of `plan_site_steps` from the initial tensors. A new layer's variances are all 1."""
     has_pretrained_norm = any((initial[name] != 1).any() for name in list_variances(initial))
-    if has_pretrained_norm and follows_version_3(settings) and chooses_local_rates(settings):
+    if has_pretrained_norm and allows_moment_weights(settings) and chooses_local_rates(settings):
         return FINE_TUNING_STEPS
     return 1
 

@@ -81,7 +81,7 @@ def find_pretrained_beside_adapters(settings: FederationSettings, trained: Weigh
     """Return the names of the pretrained tensors. An adapter is none, even if it has already been trained."""
     adapters = find_adapter_widths(trained)
     others = {name: array for name, array in trained.items() if name not in adapters}
-    return find_pretrained(others, settings.strategy.pretrained, checks_sizes=settings.train.fedavg_version != 2)
+    return find_pretrained(others, settings.strategy.pretrained)
 
 
 def _choose_rate(factor: float, shapes: Sequence[tuple[int, ...]], steps: float) -> float:

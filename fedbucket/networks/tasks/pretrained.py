@@ -54,7 +54,6 @@ def find_pretrained(
     choice: Pretrained = None,
     *,
     frozen: Collection[str] = (),
-    checks_sizes: bool = True,
     is_wary: bool = False,
 ) -> list[str]:
     """Return the sorted names of the pretrained tensors. Nothing else decides that.
@@ -62,7 +61,6 @@ def find_pretrained(
     Args:
         choice: the user's `strategy.pretrained`, which overrules the guess unless it is None or empty.
         frozen: the tensors that are never trained. They are pretrained unless they are just as they were initialised.
-        checks_sizes: whether a fresh kernel must also have the size of a usual initialisation.
         is_wary: whether a model of one layer, whose few coefficients cannot show a fit, counts if it may have one.
     """
     if isinstance(choice, bool):
@@ -84,7 +82,7 @@ def find_pretrained(
         if _is_pretrained_by_itself(tensors, frozen, shows_training):
             pretrained += tensors
         elif shows_training and not set(tensors).issubset(frozen):
-            pretrained += _list_trained_in_layer(tensors, checks_sizes)
+            pretrained += _list_trained_in_layer(tensors)
     return sorted(pretrained)
 
 
@@ -209,7 +207,7 @@ def warn_of_erasing_rate(settings: FederationSettings, trained: Weights) -> list
     return [Notice("unchecked-weights", sentence, remedy=f"Set strategy.learning_rate to about {rate:.1g}.")]
 
 
-def _list_trained_in_layer(tensors: Weights, checks_sizes: bool) -> list[str]:
+def _list_trained_in_layer(tensors: Weights) -> list[str]:
     """Judge each matrix by itself and by the layer's biases. The vectors follow the matrices."""
     varied = {name: array for name, array in tensors.items() if not _is_filled(array)}
     matrices = {name: array for name, array in varied.items() if array.ndim > 1}
@@ -221,12 +219,12 @@ def _list_trained_in_layer(tensors: Weights, checks_sizes: bool) -> list[str]:
     bias_limit = max(max(matrix[0].size ** -0.5, float(np.abs(matrix).max())) for matrix in matrices.values())
     if any(np.abs(varied[name]).max() > _TRAINED_RATIO * bias_limit for name in vectors if name in varied):
         return [*matrices, *vectors]
-    trained = [name for name, matrix in matrices.items() if not _looks_fresh(matrix, checks_sizes)]
+    trained = [name for name, matrix in matrices.items() if not _looks_fresh(matrix)]
     return [*trained, *vectors] if trained else []
 
 
-def _looks_fresh(matrix: NDArray[Any], checks_sizes: bool) -> bool:
-    if checks_sizes and is_kernel(matrix) and not has_initial_size(matrix):
+def _looks_fresh(matrix: NDArray[Any]) -> bool:
+    if is_kernel(matrix) and not has_initial_size(matrix):
         return False
     return _looks_random(_sample_matrix(matrix))
 

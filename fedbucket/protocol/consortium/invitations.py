@@ -18,7 +18,6 @@ from fedbucket.protocol.documents import Document, Message, sha256
 from fedbucket.protocol.errors import InvalidDocument
 from fedbucket.protocol.settings import Guarantee, Privacy, Table
 from fedbucket.protocol.settings.fields import ConsortiumName, Sha256, StoreUrl
-from fedbucket.protocol.settings.releases import required_version_for_sections
 
 Endpoint = Annotated[str, Field(pattern=r"^https?://[A-Za-z0-9._~:/\[\]-]+$")]  # no user, password or query
 Region = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")]
@@ -55,13 +54,6 @@ class Invitation(Message):
         if isinstance(self.privacy, Guarantee):
             return self.privacy
         return None
-
-    @property
-    def required_version(self) -> str:
-        """The oldest version of fedbucket that can read the invitation."""
-        content = json.loads(self.to_bytes())
-        sections = {name: content[name] for name in ("table", "privacy") if content.get(name)}
-        return required_version_for_sections(sections)
 
     def with_checksum(self) -> Self:
         """Return the invitation with the checksum of its content."""

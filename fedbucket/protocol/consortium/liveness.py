@@ -3,11 +3,11 @@
 from contextlib import suppress
 from dataclasses import dataclass
 
+from fedbucket._version import __version__
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.heartbeats import Presence, read_presence
 from fedbucket.protocol.errors import AccessDenied
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.versions import is_older, read_requirement
 
@@ -30,21 +30,19 @@ class Liveness:
         return party.version is not None and is_older(party.version, self.required_version)
 
 
-def read_liveness(store: Store, settings: FederationSettings, needed_version: str | None = None) -> Liveness:
+def read_liveness(store: Store, settings: FederationSettings) -> Liveness:
     """Return when each party of a study was last seen, and with which version.
 
     Args:
         store: the parent bucket.
-        needed_version: the version that a study needs if it is not published yet; None reads it from the bucket.
 
     Example:
         `read_liveness(store, settings).members["north"].last_seen` is the age of north's newest heartbeat in seconds.
     """
     consortium = keys.consortium_of(settings.name)
     assert consortium is not None, "only a consortium's parties send heartbeats"
-    if needed_version is None:
-        requirement = read_requirement(store, settings.name)
-        needed_version = requirement.version if requirement else required_version(settings)
+    requirement = read_requirement(store, settings.name)
+    needed_version = requirement.version if requirement else __version__  # which this process would publish
     now = _read_clock(store, consortium)
     members = {}
     for client in settings.roster:

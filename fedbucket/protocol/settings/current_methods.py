@@ -1,7 +1,6 @@
 """Today's method of each kind of study. This is the only place that chooses one.
 
-Changing a rule here changes the digest of every draft that omits the setting. A draft from the `new` of 0.12.0 names
-each version that applies to it, and keeps its digest only if no other gets filled in.
+Changing a rule here changes the digest of every draft that omits the setting. Add the earlier choice to `retired`.
 """
 
 import json
@@ -122,12 +121,13 @@ def _fill_table_methods(content: dict[str, Any], is_private: bool) -> None:
         set_defaults(content, {"table.glm.version": LEVERAGE_VERSION, _ROBUST: True})
     for model in REGRESSIONS:  # a statistics study may keep such a section
         if isinstance(section.get(model), dict):
-            section[model].setdefault("version", _choose_regression_version(section[model], is_private))
+            section[model].setdefault("version", choose_regression_version(section[model], is_private))
     if is_private:
         _fill_private_methods(section)
 
 
-def _choose_regression_version(section: Mapping[str, Any], is_private: bool) -> int:
+def choose_regression_version(section: Mapping[str, Any], is_private: bool) -> int:
+    """Return today's version for `[table.glm]` or `[table.survival]`."""
     if not is_private:
         return WITHHOLDING_VERSION
     if section.get("family") in ("binomial", "poisson"):
@@ -143,7 +143,7 @@ def _fill_private_methods(section: dict[str, Any]) -> None:
         return
     if table.has_solver_choice:
         section.setdefault("solver", NEWEST_SOLVER)
-    if _learns_a_range(table):
+    if learns_a_range(table):
         section.setdefault("range_method", NEWEST_RANGE_METHOD)
     if not table.is_regression:
         return
@@ -166,7 +166,8 @@ def _parse_table(section: Mapping[str, Any]) -> Table | None:
     return table
 
 
-def _learns_a_range(table: Table) -> bool:
+def learns_a_range(table: Table) -> bool:
+    """Return whether a private study has rounds that learn a column's range."""
     if table.is_regression:
         return count_range_rounds(table) > 0
     lacks_range = any(isinstance(column, Numeric) and not column.range for column in table.columns.values())

@@ -10,7 +10,7 @@ from fedbucket.protocol.errors import RetiredStudy
 from fedbucket.protocol.keys import FEDERATION
 from fedbucket.protocol.public import find_settings
 from fedbucket.protocol.settings import FederationSettings, read_toml
-from fedbucket.protocol.settings.retired import LAST_RELEASE, list_retired
+from fedbucket.protocol.settings.retired import find_last_release, list_retired
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.wording import series
 
@@ -36,8 +36,9 @@ def find_run_to_resume(draft: Path, out: Path | None, changes: Mapping[str, Any]
         path = out or choose_run_path(started.name, changes or {})
         raise RetiredStudy(
             f"{path} holds a run with a retired method ({series([str(method) for method in retired])}), which only "
-            f"fedbucket {LAST_RELEASE} resumes or verifies. To run this draft with today's method, choose another "
-            "folder with --out. If that run has charged real ledgers, give the study another name instead"
+            f"fedbucket {find_last_release(retired)} resumes or verifies. To run this draft with today's method, "
+            "choose another folder with --out. If that run has charged real ledgers, give the study another name "
+            "instead"
         )
     return started
 

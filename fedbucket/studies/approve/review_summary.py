@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.rounding import format_percent
 from fedbucket.networks.tasks.site_steps import MAX_REPEATS, has_unequal_steps
-from fedbucket.protocol.moment_weights import allows_moment_weights, follows_version_2
+from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.notices import Notice, list_warning_texts, without_repeats
 from fedbucket.protocol.privacy.absence_cost import describe_absence_cost, describe_needed_approvals
 from fedbucket.protocol.privacy.promise import TotalEpsilon, state_total_epsilon
@@ -186,7 +186,7 @@ def _describe_updates(settings: FederationSettings) -> SummaryLine:
             notes += ("If the study scales the inputs or the targets, the first ones are exact histograms of those.",)
         if allows_moment_weights(settings):
             notes += ("Model updates also hold the sizes of our gradients, which doubles the uploads.",)
-        if follows_version_2(settings) and has_unequal_steps(settings):
+        if allows_moment_weights(settings) and has_unequal_steps(settings):
             notes += (f"A site below the mean size repeats its rows, for up to {MAX_REPEATS} times the work.",)
         if settings.uses_sums:
             key = "Exact sums"

@@ -27,7 +27,7 @@ from fedbucket.protocol.privacy.earlier_training import follow_origins, trace_or
 from fedbucket.protocol.public import BASE, BUFFERS, make_buffer_metadata, parse_buffers, read_settings
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.settings.retired import require_current_methods
+from fedbucket.protocol.settings.retired import require_reusable
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.earlier_models import Weights, strip_scaling
@@ -44,14 +44,14 @@ def continue_training(store: Store, prepared: PreparedStudy) -> tuple[PreparedSt
     Raises:
         SettingsError: the new study has another model, or one without trained weights.
         RunStopped: the earlier study has no trained final model.
-        RetiredStudy: the earlier study has a retired method.
+        RetiredStudy: the earlier study has a method that was retired before 0.13.0.
     """
     assert prepared.derivation is not None, "only a derived study can continue"
     earlier = prepared.derivation.earlier
     settings = prepared.settings
     if earlier.uses_sums or settings.uses_sums:
         raise SettingsError("--continue", ["a model that is fitted from sums has no weights to continue: leave it out"])
-    require_current_methods(earlier)
+    require_reusable(earlier)
     has_secret_holdout = earlier.table is not None and earlier.table.holdout == "secret"
     if has_secret_holdout and (earlier.uses_dp or settings.uses_dp):
         problem = "each private table study holds out other rows, so the model would be scored on its own training rows"

@@ -18,7 +18,6 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.protocol.settings.tables.regression import WITHHOLDING_VERSION
 from fedbucket.protocol.settings.tables.regression_rules import MOMENT_ROUNDS
 from fedbucket.protocol.sums import FIT, SumRound
 from fedbucket.table_models.regression import families
@@ -95,7 +94,6 @@ class ExactLearner(SumLearner):
         # Robust and clustered standard errors need the "meat" of the sandwich covariance (see `_LikelihoodSums`).
         self._has_meat = bool(study.table.person or study.table.regression.robust)
         self._corrects_leverage = corrects_leverage(study.table)
-        self._withholds_aliased = study.table.regression.version >= WITHHOLDING_VERSION
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
@@ -320,25 +318,16 @@ class ExactLearner(SumLearner):
         """Check that the model is identified, and then take a Newton step."""
         counts = sums.counts
         updates = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._term_count)}
-        inverse, aliased, rank = self._invert(sums.information + np.diag(self._ridge))
-        # Aliased terms that are withheld use no degrees of freedom.
-        parameters = rank if self._withholds_aliased else self._term_count
+        # Aliased terms are withheld, and use no degrees of freedom.
+        inverse, aliased, parameters = self._invert(sums.information + np.diag(self._ridge))
         lacks_events = self._table.family != "gaussian" and counts.responses <= 0  # `responses` sums the outcomes
         if counts.rows <= parameters or lacks_events:
             return updates | _status_tensor(FitStatus.TOO_FEW_ROWS)
 
         # An aliased term blocks the fit, unless its interval is withheld.
-        has_aliased_slope = (aliased & ~self._design.is_intercept).any()
-        if self._withholds_aliased:
-            updates["model.withheld"] = self._withhold(fit, aliased, counts)
-            is_withheld = updates["model.withheld"] != Withheld.GIVEN
-            blocking_terms = aliased & ~is_withheld
-        elif self._design.sites and not has_aliased_slope:
-            # Older versions withhold only aliased intercepts, such as that of a site without rows.
-            updates["model.withheld"] = np.where(aliased, float(Withheld.NOT_ESTIMABLE), float(Withheld.GIVEN))
-            blocking_terms = np.zeros_like(aliased)
-        else:
-            blocking_terms = aliased
+        updates["model.withheld"] = self._withhold(fit, aliased, counts)
+        is_withheld = updates["model.withheld"] != Withheld.GIVEN
+        blocking_terms = aliased & ~is_withheld
         updates["model.goodness"] = sums.goodness
         if self._corrects_leverage:
             updates["fit.inverse"] = inverse

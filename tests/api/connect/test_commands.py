@@ -16,7 +16,6 @@ from fedbucket.local.emulators.placement import Placement
 from fedbucket.local.emulators.preparation import prepare_run
 from fedbucket.protocol.errors import ConsentRefused, SettingsError
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.settings.releases import parse_version, required_version
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.folder import RunFolder, read_folder
 from fedbucket.studies.create.external import ExternalRequest, write_external_federation
@@ -170,7 +169,6 @@ def test_consortium_runs_an_external_study(tmp_path):
         "start", "loop/federation.toml", "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes
     )
     settings = read_settings(members.bucket, "grove.loop")
-    assert parse_version(required_version(settings)) >= (0, 4)
     with pytest.raises(SettingsError, match="fedbucket approve"):
         fedbucket.connect(members.file("alder"))
     for client in clients:

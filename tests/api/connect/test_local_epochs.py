@@ -15,7 +15,6 @@ from fedbucket.networks.pytorch.task import task_of
 from fedbucket.networks.tasks.local_rates import chooses_local_rates
 from fedbucket.protocol.errors import ConsentRefused, SettingsError, TaskError
 from fedbucket.protocol.settings import read_federation
-from fedbucket.protocol.settings.releases import required_version
 from fedbucket.reports.content.study_notices import list_setting_notices, list_study_notices
 from fedbucket.studies.approve.study_text import describe_study
 from fedbucket.studies.propose.changes import describe_changes
@@ -102,7 +101,6 @@ def test_defaults_mask_from_three_sites_and_state_no_epsilon(tmp_path, capsys, s
     assert (settings.secure_aggregation is not None) == (sites == 3)
     assert ("exact update" in str(list_study_notices(settings))) == (sites == 2)
     assert not list_setting_notices(settings)
-    assert required_version(settings) == fedbucket.__version__
     assert "ε" not in capsys.readouterr().err
 
 

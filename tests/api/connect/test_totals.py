@@ -15,7 +15,7 @@ from fedbucket.protocol.clipping import read_clipping
 from fedbucket.protocol.level import Level, OutputLevel, count_step_rounds, read_level
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.propose.start import find_required_version, first_model
+from fedbucket.studies.propose.start import first_model
 from tests.support.federations.connected import EXAMPLES, run_successfully
 from tests.support.neural.raw_data import WideAndDeep
 
@@ -44,11 +44,10 @@ def test_only_a_squared_error_has_level_rounds(tmp_path, loss, steps):
     assert count_step_rounds(settings, layout.layout_of(model)) == steps
 
 
-def test_a_model_without_scaling_needs_this_release_too(tmp_path):
+def test_a_model_without_scaling_stops_an_older_site_too(tmp_path):
     settings, model = plan(tmp_path, nn.Linear(3, 1), functional.mse_loss, pretrained=["bias"])
     assert read_clipping(settings, layout.layout_of(model)).phase == "histogram"
     assert layout.layout_of(model).metadata["phase"] == "first-histogram"
-    assert find_required_version(settings, model) == "0.14.0"
 
 
 @pytest.mark.parametrize("build", [WideAndDeep, lambda: nn.Linear(3, 1, bias=False)])

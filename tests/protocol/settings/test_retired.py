@@ -6,7 +6,7 @@ import pytest
 from fedbucket.protocol.errors import RetiredStudy
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.settings.drafts import complete_draft
-from fedbucket.protocol.settings.retired import list_retired, require_current_methods
+from fedbucket.protocol.settings.retired import list_retired, require_current_methods, require_reusable
 
 PRIVATE = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
 EXACT = {"mechanism": "none"}
@@ -47,6 +47,7 @@ DRAFTS = {
     "glm-exact": regression(EXACT, site_effects="auto"),
     "glm-sites": regression(PRIVATE, site_effects="auto"),
     "glm-linear": regression(PRIVATE, "gaussian", site_effects="auto"),
+    "glm-counts": regression(EXACT, "poisson"),
     "validation": validation(PRIVATE, RANGED),
     "validation-exact": validation(EXACT, RANGED),
     "task": draft(PRIVATE),
@@ -107,16 +108,16 @@ def test_an_old_value_is_retired_where_it_selects_an_old_method(name, path, valu
         ("additive-exact", "table.range_method", 1),
         ("additive-ranged", "table.range_method", 1),
         ("statistics", "table.holdout", "divided"),
-        ("statistics", "table.range_method", 1),
         ("network", "table.holdout", "divided"),
         ("network", "table.method", 1),
         ("network", "table.skip_empty_lines", False),
         ("glm", "table.glm.prior", "normal"),
+        ("glm-linear", "table.glm.version", 6),
+        ("additive-exact", "table.method", 2),
+        ("task-median", "train.fedavg_version", 2),
         ("glm", "table.glm.site_penalty", False),
         ("glm-exact", "table.glm.site_penalty", False),
-        ("glm-exact", "table.glm.version", 2),
         ("glm-linear", "table.glm.site_penalty", False),
-        ("glm-linear", "table.glm.version", 2),
         ("validation-exact", "table.validation.version", 1),
         ("task-exact", "train.moment_weights", False),
         ("task-exact", "train.shared_moments", True),
@@ -130,3 +131,31 @@ def test_an_old_value_is_not_retired_where_it_is_idle_or_a_choice(name, path, va
 def test_the_error_names_the_method_and_the_release_that_runs_it():
     with pytest.raises(RetiredStudy, match=r"orchard .*table\.solver = 1.*fedbucket 0\.12\.0.*new study"):
         require_current_methods(stored("classes", "table.solver", 1))
+
+
+@pytest.mark.parametrize(
+    ("name", "path", "value"),
+    [
+        ("task-exact", "train.fedavg_version", 2),
+        ("additive", "table.method", 2),
+        ("statistics", "table.range_method", 1),
+        ("glm", "table.range_method", 1),
+        ("glm", "table.glm.version", 5),
+        ("glm-linear", "table.glm.version", 2),
+        ("glm-exact", "table.glm.version", 3),
+        ("glm-counts", "table.glm.version", 4),
+    ],
+)
+def test_a_second_version_is_refused_but_its_model_can_be_reused(name, path, value):
+    settings = stored(name, path, value)
+    with pytest.raises(RetiredStudy, match=rf"{path} = {value}\).*fedbucket 0\.13\.0"):
+        require_current_methods(settings)
+    require_reusable(settings)
+
+
+def test_a_study_with_methods_of_both_releases_needs_the_earlier_one():
+    settings = stored("classes", "table.solver", 1)
+    settings = settings.model_copy(update={"table": settings.table.model_copy(update={"method": 2})})
+    assert len(list_retired(settings)) == 2
+    with pytest.raises(RetiredStudy, match=r"fedbucket 0\.12\.0"):
+        require_reusable(settings)

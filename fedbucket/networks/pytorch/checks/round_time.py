@@ -31,7 +31,7 @@ from fedbucket.networks.pytorch.tensor_digests import digest_of
 from fedbucket.networks.pytorch.training import fit
 from fedbucket.networks.tasks.few_steps import expect_min_steps
 from fedbucket.networks.tasks.site_steps import count_own_steps, plan_site_steps
-from fedbucket.protocol.moment_weights import follows_version_2
+from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.settings import ClientSettings, DpSgdPrivacy, FederationSettings, Guarantee
 from fedbucket.protocol.settings.privacy import count_steps
 
@@ -97,7 +97,7 @@ class RoundTimer:
     def _count_epochs(self, rows: Dataset[Any], module: Module) -> float:
         """Return a round's passes over the rows, including the repeats of a small site."""
         epochs = self.settings.train.local_epochs
-        if not follows_version_2(self.settings):
+        if not allows_moment_weights(self.settings):
             return epochs
         min_steps = expect_min_steps(self.settings, module.state_dict())
         planned_steps = plan_site_steps(self.settings, min_steps)[self.client.id].steps

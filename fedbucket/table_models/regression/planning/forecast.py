@@ -16,7 +16,6 @@ from fedbucket.table_models.regression.private_fit.caps import LARGEST_NOISE, ex
 from fedbucket.table_models.regression.private_fit.clipped import fit_share
 from fedbucket.table_models.regression.private_fit.clipped_intervals import LARGEST_ERROR
 from fedbucket.table_models.regression.private_fit.clipped_sums import ClippedSums
-from fedbucket.table_models.regression.private_fit.long_tails import IGNORED_TAIL, ignores_tail
 from fedbucket.table_models.sums.forecast import Forecast
 from fedbucket.table_models.sums.learner import study_of
 from fedbucket.tables.rows.columns import Columns
@@ -111,7 +110,7 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     is_retired = table.regression.version == 1
     if is_exact or is_retired or table.has_only_curves:
         return Forecast()
-    notices = [IGNORED_TAIL] if ignores_tail(table) else []
+    notices: list[Notice] = []
     if settings.rounds < PRIVATE_ROUNDS:
         warning = f"With fewer than {PRIVATE_ROUNDS} rounds, intervals are wider and more often withheld."
         notices.append(Notice("few-rounds", warning))

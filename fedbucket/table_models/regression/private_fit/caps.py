@@ -63,7 +63,7 @@ class CapChooser:
             next_sd: the standard deviation of the noise in the mean of those rounds' totals.
             is_late: whether those rounds are the late rounds.
         """
-        if not (is_late and self.sums.allows_for_tail):
+        if not (is_late and self.sums.may_have_tail):
             threshold = self._choose_threshold(state, histogram, next_sd, is_late)
             return {"fit.caps": self._complete_caps(state, threshold, next_sd)}
 

@@ -107,10 +107,10 @@ def conclude(
     # Allow for a long tail of the response. `unseen` is the covariance of the score that clipping may have removed.
     tail_covariance = bread @ solution.unseen @ bread.T * numeric_inflation
     covariance = covariance + from_balanced @ tail_covariance @ from_balanced.T
-    if sums.allows_for_tail and not is_gaussian:
+    if sums.may_have_tail and not is_gaussian:
         is_precise = np.diag(covariance) < _LARGEST_TAIL_ERROR**2
         withheld[(withheld == Withheld.GIVEN) & ~is_precise] = Withheld.LONG_TAIL
-    if sums.allows_for_tail and _has_lost_information(fit):
+    if sums.may_have_tail and _has_lost_information(fit):
         withheld[withheld == Withheld.GIVEN] = Withheld.NO_INFORMATION
 
     # `reach` is how far out the outliers lie, for each term except the intercept.

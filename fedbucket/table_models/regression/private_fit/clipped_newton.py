@@ -110,7 +110,7 @@ class ClippedNewton(CapChooser):
             meat=_INITIAL_CAP_FACTOR**2 * size,  # the square of the cap on the score
         )
         tail_tensors = {}
-        if self.sums.allows_for_tail:
+        if self.sums.may_have_tail:
             # For each slope, the score that clipping may remove from a long tail of the response.
             tail_tensors["fit.excess"] = np.zeros(self.sums.slopes)
         return tail_tensors | {
@@ -275,7 +275,7 @@ class ClippedNewton(CapChooser):
         # variance by coverage², but the meat has been divided only once so far. Divide it a second time.
         meat = fit.late_meat / rounds / fit.tally.coverage
         unsqueeze = np.linalg.inv(fit.squeeze)
-        if self.sums.allows_for_tail:
+        if self.sums.may_have_tail:
             clipped_tail_covariance = estimate_clipped_covariance(self.sums, state, meat, sd)
         else:
             clipped_tail_covariance = np.zeros((size, size))

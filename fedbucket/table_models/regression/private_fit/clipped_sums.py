@@ -25,7 +25,6 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.protocol.settings.tables.regression import TAIL_VERSION
 from fedbucket.table_models.regression import families
 from fedbucket.table_models.regression.design import Design, pack_symmetric, packed_size
 from fedbucket.table_models.regression.private_fit.responses import BoundedResponses
@@ -135,11 +134,6 @@ class ClippedSums:
         return self.design.table.family == "gaussian" or self.largest_response > 1
 
     @property
-    def allows_for_tail(self) -> bool:
-        """Whether the fit allows for a long tail of the response (see the module `long_tails`)."""
-        return self.may_have_tail and self.design.table.regression.version >= TAIL_VERSION
-
-    @property
     def totals_share(self) -> float:
         """The share of the totals round's budget for rows, responses and exposures. The rest counts outliers."""
         if self.design.has_number.any():
@@ -175,13 +169,13 @@ class ClippedSums:
     def sum_histogram(self, state: State, rows: Columns, is_late: bool = False) -> Floats:
         """Return the counts of whitened score norms. A unit adds 1 to at most one bin.
 
-        `is_late` marks the fit's last histogram. With `allows_for_tail`, that histogram counts all clipped units in its
+        `is_late` marks the fit's last histogram. With `may_have_tail`, that histogram counts all clipped units in its
         last bin. Together they can stand out from the noise, which they would not if they were spread over many bins.
         """
         evaluated = self._evaluate(state, rows)
         norms = np.sqrt(_squared_norms(evaluated.scores()))
         bins = np.searchsorted(EDGES, norms)
-        if is_late and self.allows_for_tail:
+        if is_late and self.may_have_tail:
             is_clipped = norms > ClippedState(state).caps.score
             bins[is_clipped] = len(EDGES) - 1
         counts = np.bincount(bins, evaluated.weights, minlength=len(EDGES) + 1)

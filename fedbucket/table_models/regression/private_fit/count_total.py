@@ -14,7 +14,7 @@ from fedbucket.table_models.regression.private_fit.clipped import infer_event_co
 from fedbucket.table_models.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.table_models.regression.private_fit.drift import has_drifted, measure_drift
 from fedbucket.table_models.regression.private_fit.level import LARGEST_TOTAL_ERROR
-from fedbucket.table_models.regression.private_fit.long_tails import estimate_clipped_covariance
+from fedbucket.table_models.regression.private_fit.long_tails import estimate_clipped_covariance, ignores_tail
 from fedbucket.table_models.regression.private_fit.state import ClippedState
 from fedbucket.table_models.regression.status import Withheld
 
@@ -84,7 +84,7 @@ def estimate_total_error(model: RegressionModel) -> float:
         return math.inf
 
     hidden_variance = 0.0
-    if sums.allows_for_tail:
+    if sums.may_have_tail and not ignores_tail(model.table):
         hidden_tail = estimate_clipped_covariance(sums, model.state, fit.late_meat / rounds, noise_sd)
         hidden_variance = max(float(to_intercept @ hidden_tail @ to_intercept), 0.0)
     seen = predicted + float(to_intercept @ fit.late_score) / rounds

@@ -24,6 +24,7 @@ import numpy as np
 
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.regression import TAIL_VERSION
 from fedbucket.table_models.regression.design import Design
 from fedbucket.table_models.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.table_models.regression.private_fit.state import ClippedState
@@ -34,7 +35,7 @@ IGNORED_TAIL = Notice(
     "biased-method",
     "This study uses the private method of version 2.",
     "If the outcome has a long tail, as lengths of stay and costs do, its intervals can miss the pooled estimate.",
-    "Use version 3.",
+    "Repeat it as a new study.",
 )
 
 _NOISE_MARGIN_SDS = 2.0  # this many standard deviations of noise are subtracted from the count of clipped units
@@ -250,5 +251,4 @@ def _estimate_level_tails(state: State, meat: Floats, noise_sd: float) -> Floats
 
 def ignores_tail(table: Table) -> bool:
     """Return whether a private fit's response may have a long tail for which its version does not allow."""
-    sums = ClippedSums(Design(table))
-    return sums.may_have_tail and not sums.allows_for_tail
+    return ClippedSums(Design(table)).may_have_tail and table.regression.version < TAIL_VERSION
