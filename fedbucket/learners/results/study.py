@@ -28,8 +28,9 @@ class ModelComparison:
     """The table that compares the federated model with its baselines, and the sentences that go with it.
 
     Attributes:
-        verdict: at most two sentences on the significant differences.
-        figures: a clause with the scores behind the first sentence, for an output that lacks the table.
+        verdict: the sentences on the significant differences, in the order of the table's rows.
+        lead: the index of the sentence that stands for the result.
+        figures: a clause with the scores behind that sentence, for an output that lacks the table.
         findings: the sentences on what the study itself released, such as its private score.
     """
 
@@ -37,14 +38,15 @@ class ModelComparison:
     verdict: tuple[Answer, ...]
     figures: str = ""
     findings: tuple[str, ...] = ()
+    lead: int = 0
 
     @property
     def answer(self) -> Answer:
-        """The verdict's first sentence with its figures, which can be read without the table."""
-        first = self.verdict[0]
+        """The verdict's leading sentence with its figures, which can be read without the table."""
+        leading = self.verdict[self.lead]
         if not self.figures:
-            return first
-        return first._replace(after=f"{first.after.removesuffix('.')}; {self.figures}.")
+            return leading
+        return leading._replace(after=f"{leading.after.removesuffix('.')}; {self.figures}.")
 
 
 @dataclass(frozen=True)

@@ -62,8 +62,10 @@ def compare_models(run: RunFacts, *, is_rehearsal: bool, with_other_metrics: boo
     if any(scored.other_metrics for scored in row_sets):
         first = verdict[0]
         verdict[0] = first._replace(before=f"By {label(name)}, {first.before[0].lower()}{first.before[1:]}")
-    leading_rows = row_sets[0] if _leads_with_test_set(run, name, is_rehearsal) else row_sets[-1]
-    return ModelComparison(table, tuple(verdict), _describe_figures(name, leading_rows))
+    if _leads_with_test_set(run, name, is_rehearsal):
+        return ModelComparison(table, tuple(verdict), _describe_figures(name, row_sets[0]))
+    lead = 0 if is_rehearsal else len(row_sets) - 1  # a rehearsal has no sentence on the union of the sites' rows
+    return ModelComparison(table, tuple(verdict), _describe_figures(name, row_sets[-1]), lead=lead)
 
 
 def _choose_metric(run: RunFacts) -> str | None:
@@ -154,7 +156,7 @@ def _leads_with_test_set(run: RunFacts, name: str, is_rehearsal: bool) -> bool:
 
 
 def _judge_models(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
-    """Return one or two sentences: on each set of rows, or on the sites' own rows before and after personalising."""
+    """Return the sentence on the test set, and then those on the sites' own rows."""
     own_sites = _list_own_sites(run, name)
     if not own_sites:
         test_sites = [client for client in run.by_client if not client.uses_own_rows]
@@ -162,17 +164,18 @@ def _judge_models(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
         if any(gains.values()):
             return [judge_sites(_ON_TEST_SET, gains)]
         return [_judge_test_set(run, name)]
+    on_test_set = [_judge_test_set(run, name)] if name in run.results and not is_rehearsal else []
+    return [*on_test_set, *_judge_own_rows(run, name, is_rehearsal)]
 
+
+def _judge_own_rows(run: RunFacts, name: str, is_rehearsal: bool) -> list[Answer]:
+    """Return the sentence on the federated model, and any on the personalised ones."""
+    own_sites = _list_own_sites(run, name)
     gains = _list_gains(run, own_sites, name)
     opening = "On their own rows" if len(gains) > 1 else "On the site's own rows"
     rows = {client.client: client.rows for client in own_sites}
     mean_gain = average_gains(gains, rows)
     on_own_rows = judge_sites(opening, gains, mean=mean_gain)
-    if name in run.results and not is_rehearsal:
-        on_test_set = _judge_test_set(run, name)
-        if _leads_with_test_set(run, name, is_rehearsal):
-            return [on_test_set, on_own_rows]
-        return [on_own_rows, on_test_set]
 
     personalized: dict[str, Gain | None] = dict.fromkeys(gains)
     personalized |= {client.client: client.personalized_gains.get(name) for client in own_sites}
