@@ -17,9 +17,13 @@ def data(source, split):
 """
 
 
-def test_the_templates_test_set_is_named(clinic, run_cli):  # noqa: F811
+@pytest.mark.parametrize("has_own_data", [False, True])
+def test_the_templates_test_set_is_named_beside_other_data(clinic, run_cli, has_own_data):  # noqa: F811
+    if has_own_data:
+        file = clinic / "data/hospital-a.csv"
+        file.write_text("".join(file.read_text().splitlines(keepends=True)[:-1]))
     output = run_cli("run", clinic / "federation.toml", status=0)
-    assert "the template's made-up rows" in output
+    assert ("the template's made-up rows" in output) == has_own_data
     assert "may overfit" not in output
 
 

@@ -74,7 +74,9 @@ def write_task_study(
 
     texts = _format_texts(Outline(path.name, sizes, method, public_keys=public_keys), options, template)
     files = {name: text.encode() for name, text in texts.items()}
-    files.update(_make_data(template, sizes))
+    *site_files, test_file = _make_data(template, sizes)
+    files.update([*site_files, test_file])
+    files["local.toml"] += f"template_bytes = {sum(len(content) for _, content in site_files)}\n".encode()
     with creating_folder(path) as draft:
         for name, content in files.items():
             (draft / name).parent.mkdir(parents=True, exist_ok=True)
