@@ -46,7 +46,7 @@ def test_the_model_is_rehearsed_and_then_trained_by_three_sites(tmp_path):
     (tmp_path / "rehearse.py").write_text(shortened, encoding="utf-8")
     output = run_shell("python rehearse.py", tmp_path)
     shown = README.partition(REHEARSAL)[2].split("```")[2].removeprefix("text")
-    for part in re.split(r"…|is significantly [^.]+\.", shown):  # so few rounds can give another verdict
+    for part in shown.splitlines():
         assert without_figures(part) in without_figures(output)
 
     data_and_model, _, _ = REHEARSAL.partition("run = ")
@@ -65,6 +65,8 @@ def test_the_installation_line_has_the_library_of_the_examples_data():
 
 
 def test_uploads_trigger_the_functions(tmp_path):
-    _install, new, emulate, *shown = EMULATION.replace("$ ", "").replace("/10", "/2").splitlines()
-    shown = [re.sub(r"[\d.]+ %|is significantly .*", "…", line) for line in shown]  # two rounds give another result
-    assert list_missing(shown, run_shell(f"{new} --rounds 2; {emulate}", tmp_path)) == []
+    _install, new, emulate, *shown = EMULATION.replace("$ ", "").replace("/20", "/2").splitlines()
+    shown = [re.sub(r"[\d.]+ %", "…", line) for line in shown]  # two rounds give another result
+    output = run_shell(f"{new} --rounds 2; {emulate}", tmp_path)
+    assert list_missing(shown, output) == []
+    assert "local.toml" not in output
