@@ -81,7 +81,7 @@ NETWORKS: dict[str, tuple[Callable[[], nn.Module], Callable[[], Tensor], int]] =
 def prepare_fedbucket(model: nn.Module, x: Tensor, y: Tensor) -> Callable[[int], float]:
     """Return a function that runs a number of fedbucket's steps, and returns the expected number of examples."""
     from fedbucket.client.privacy.noise import system_normals, system_uniforms
-    from fedbucket.networks.pytorch.privacy.private_steps import DpSgd, dp_sgd
+    from fedbucket.networks.pytorch.privacy.dp_sgd import DpSgd, dp_sgd
 
     def run_steps(steps: int) -> float:
         settings = DpSgd(

@@ -36,8 +36,8 @@ from benchmarks.privacy.gpu_jobs import CLASSES, JOBS
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.noise import system_uniforms
 from fedbucket.client.privacy.secret_slots import draw_round_slots
-from fedbucket.networks.pytorch import round_training
-from fedbucket.networks.pytorch.per_example.lazy_rows import bind_rows
+from fedbucket.networks.pytorch.local_epochs import fedavg_update
+from fedbucket.networks.pytorch.per_example.row_sums import bind_rows
 from fedbucket.networks.pytorch.training import fit
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import read_federation
@@ -172,7 +172,7 @@ def measure_epoch(model: nn.Module, x: Tensor, y: Tensor, device: str) -> Figure
         raise _Measured
 
     rounds = open_rounds(model, len(x), device, epsilon=None, rounds=10, local_epochs=1, batch_size=_BATCH_SIZE)
-    with patch.object(round_training, "fit", repeat_fit), suppress(_Measured):
+    with patch.object(fedavg_update, "fit", repeat_fit), suppress(_Measured):
         next(rounds).train(model.to(device), (x, y))
     return figures
 

@@ -38,10 +38,10 @@ import fedbucket
 from benchmarks.printing import publish
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.networks.pytorch.data.structures import call_model
-from fedbucket.networks.pytorch.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.networks.pytorch.per_example.path_choice import PathChooser
+from fedbucket.networks.pytorch.per_example.row_sums import RowSums, bind_rows
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
-from fedbucket.networks.pytorch.privacy.private_training import private_rows
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from fedbucket.networks.pytorch.task import Task, load_task
 
 _TASKS = Path(__file__).resolve().parent / "architectures"

@@ -25,7 +25,7 @@ from transformers import BertConfig, BertForSequenceClassification, ResNetConfig
 import fedbucket
 from fedbucket.client.assignment import Assignment
 from fedbucket.networks.pytorch import local_training
-from fedbucket.networks.pytorch.round_training import RoundTrainer
+from fedbucket.networks.pytorch.privacy.safeguards import Safeguards
 
 JOBS = ("head", "norms", "bert", "features")
 _SAMPLED_SHARE = 0.1
@@ -79,9 +79,9 @@ def measure_cpu_seconds(function: Callable[[], object]) -> float:
     return time.process_time() - started
 
 
-def make_real_trainer(*arguments: Any) -> RoundTrainer:
+def make_real_safeguards(*arguments: Any) -> Safeguards:
     *others, _is_rehearsal = arguments
-    return RoundTrainer(*others)
+    return Safeguards(*others)
 
 
 def measure(job: str) -> tuple[float, float]:
@@ -109,7 +109,7 @@ def measure(job: str) -> tuple[float, float]:
 
     with (
         patch.object(local_training.LocalTraining, "__call__", repeat),
-        patch.object(local_training, "RoundTrainer", make_real_trainer),
+        patch.object(local_training, "Safeguards", make_real_safeguards),
         warnings.catch_warnings(action="ignore"),
         suppress(_Measured),
     ):

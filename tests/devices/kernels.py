@@ -13,8 +13,8 @@ from torch.utils.data import TensorDataset, default_collate
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
-from fedbucket.networks.pytorch.per_example import lazy_rows, micro_batch
-from fedbucket.networks.pytorch.privacy.private_training import private_rows
+from fedbucket.networks.pytorch.per_example import lazy_rows, micro_batch, row_sums
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.pytorch.training import fit
 from fedbucket.protocol.centres import CentredLayer, Centres
@@ -61,7 +61,7 @@ def bind(device, kind, examples):
     task = Task(Path("task.py"), SimpleNamespace(**{"collate": default_collate} if kind == "collate" else {}))
     inputs, targets = private_rows(task, examples, device, micro_batch=None)
     model = build_model(device)
-    return lazy_rows.bind_rows(model, cross_entropy, 1.0, None, inputs, targets, with_tally=True, query=CENTRES)
+    return row_sums.bind_rows(model, cross_entropy, 1.0, None, inputs, targets, with_tally=True, query=CENTRES)
 
 
 def make_examples(kind, count, side=8):
@@ -120,7 +120,7 @@ def test_training_reads_its_losses_once(gpu, accumulated):
     def train(device):
         task = Task(Path("task.py"), SimpleNamespace())
         settings = TrainSettings(learning_rate=0.01, batch_size=4, optimizer="adamw", micro_batch=accumulated)
-        return fit(task, build_model(device), TensorDataset(*draw_images(16)), settings, 0, epochs=2, device=device)
+        return fit(task, build_model(device), TensorDataset(*draw_images(16)), settings, 0, 2, device).losses
 
     with Counter() as counter:
         losses = train(gpu.name)

@@ -22,7 +22,7 @@ from fedbucket.networks.pytorch.pretrained_layers import shrink_fresh_embeddings
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
 from fedbucket.networks.pytorch.privacy.derived_buffers import list_spectral_vectors
 from fedbucket.networks.pytorch.privacy.level_plan import plan_level
-from fedbucket.networks.pytorch.privacy.private_training import check_model_for_privacy
+from fedbucket.networks.pytorch.privacy.methods import check_model_for_privacy
 from fedbucket.networks.pytorch.scaling.layers import list_repeated_tensors
 from fedbucket.networks.pytorch.scaling.placement import add_scaling
 from fedbucket.networks.pytorch.standardize import FOLLOWS_TRAINED_LAYER, follows_trained_layer

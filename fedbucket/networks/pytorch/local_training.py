@@ -1,4 +1,8 @@
-"""A client's round with a PyTorch task: load the task and its data, evaluate the global model, and train it."""
+"""A client's round with a PyTorch task: load the task and its data, evaluate the global model, and train it.
+
+With example-level privacy, training is `privacy.one_step` or `privacy.dp_sgd`. Otherwise, it is FedAvg's local epochs
+or the task's own train() (`local_epochs.fedavg_update`).
+"""
 
 import logging
 from collections.abc import Sized
@@ -8,13 +12,15 @@ from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
+from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.consent import require_agreement
-from fedbucket.client.device import check_device
+from fedbucket.client.device import check_device, find_unverified_device
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.privacy.disposable import Disposable
+from fedbucket.client.privacy.mechanisms import Difference, Mechanism
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import task_file
@@ -25,16 +31,37 @@ from fedbucket.networks.pytorch.checks.model_checks import check_custom_training
 from fedbucket.networks.pytorch.checks.preflight import check_task
 from fedbucket.networks.pytorch.checks.site_checks import check_site
 from fedbucket.networks.pytorch.distributed.rank_sums import open_round
+from fedbucket.networks.pytorch.exact_scales import average_statistics
+from fedbucket.networks.pytorch.frozen_weights import watch_frozen
+from fedbucket.networks.pytorch.local_epochs.fedavg_update import LocalEpochs
 from fedbucket.networks.pytorch.model_building import GlobalModels
+from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
+from fedbucket.networks.pytorch.per_example.supported_layers import (
+    start_training,
+)
 from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
+from fedbucket.networks.pytorch.privacy.batch_norm import hold_statistics
+from fedbucket.networks.pytorch.privacy.level_plan import has_squared_error, start_predicting
+from fedbucket.networks.pytorch.privacy.methods import check_model_for_privacy, find_method
+from fedbucket.networks.pytorch.privacy.safeguards import Safeguards, check_private_device
 from fedbucket.networks.pytorch.private_score.site_scorer import SiteScorer
-from fedbucket.networks.pytorch.round_training import RoundTrainer
+from fedbucket.networks.pytorch.scaling.placement import balance_targets
 from fedbucket.networks.pytorch.script_modes import find_default_device
 from fedbucket.networks.pytorch.shared_metrics import evaluate_global_model
 from fedbucket.networks.pytorch.site_data import SiteData
 from fedbucket.networks.pytorch.task import Load, Task, load_task, take_first
+from fedbucket.networks.pytorch.weights import (
+    find_ties,
+)
+from fedbucket.protocol.added_scaling import ScaleQuery
+from fedbucket.protocol.clipping import (
+    STATISTICS,
+    read_input_query,
+)
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
+from fedbucket.protocol.level import Level
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.protocol.weights import layout
 from fedbucket.tables.formats.sources import require_made_up_rows
 
 log = logging.getLogger(__name__)
@@ -83,7 +110,9 @@ class LocalTraining:
         self._models = GlobalModels()
         self._data = SiteData(settings, folder, download_folder=cache, cache_bytes=cache_bytes)
         self._scorer = SiteScorer(settings, self._models, uniforms)
-        self._trainer = RoundTrainer(settings, self._models, normals, uniforms, ranks, is_rehearsal)
+        self._safeguards = Safeguards(settings, normals, uniforms, ranks, is_rehearsal)
+        self._local_epochs = LocalEpochs(settings)
+        self._has_reported_rounding = False
 
     def __call__(self, assignment: Assignment, /) -> Learned:
         """Train the global model, or resume from a checkpoint, and return the update.
@@ -176,7 +205,7 @@ class LocalTraining:
         if dataset is not None and assignment.is_scoring:
             learned = self._scorer.answer(task, source, dataset, assignment)
         else:
-            learned = self._trainer.train(task, source, dataset, assignment)
+            learned = self._train(task, source, dataset, assignment)
         if isinstance(dataset, NoExamples) and not assignment.settings.protects_examples:
             # Training in batches has no slots. It still ran, so that it refuses the same models as with real rows.
             no_change = {name: np.zeros_like(change) for name, change in learned.difference.items()}
@@ -184,6 +213,73 @@ class LocalTraining:
         if self._comparison is not None and not isinstance(dataset, NoExamples):
             self._comparison.run_if_due(task, source, dataset, assignment, self._client)
         return replace(learned, metrics=metrics, correct=correct_predictions)
+
+    def _train(self, task: Task, source: str, dataset: Dataset[Any] | None, assignment: Assignment) -> Learned:
+        """Return the round's update, without metrics. `dataset` is None if the task trains itself."""
+        settings = assignment.settings
+        device = self._client.device
+        mechanism = assignment.mechanism  # None without differential privacy
+        # `own_model` is the model as the task built it, before the global weights were loaded.
+        # Only example-level privacy needs it, and it is None otherwise.
+        module, own_model = self._models.build(task, settings, assignment.model)
+        balance_targets(task, module, device)
+        self._warn_of_16_bit_study(module, assignment.model)
+
+        # A changed task or row count invalidates the checkpoints.
+        row_count = 0 if dataset is None else len(cast(Sized, dataset))
+        checkpointer = assignment.checkpointer.with_identity(task_sha256=task.version, examples=str(row_count))
+        assignment = replace(assignment, checkpointer=checkpointer)
+        if mechanism is not None:
+            hold_statistics(module, settings.train.batch_norm, settings.strategy.pretrained)
+            check_model_for_privacy(task, module, mechanism)
+
+        # The caller refuses example-level privacy for a task that trains itself, so that unit always has a `dataset`.
+        if dataset is not None and mechanism is not None and mechanism.privacy.unit == "example":
+            with watch_frozen(task, module):  # raises TaskError if training changes a frozen weight
+                difference = self._train_per_example(task, module, own_model, dataset, mechanism, assignment)
+            ties = find_ties(module)
+            return Learned(Disposable(difference), tied=ties, unverified_device=find_unverified_device(device))
+        query = read_input_query(settings, layout.layout_of(assignment.model))
+        if dataset is not None and mechanism is None and isinstance(query, ScaleQuery):
+            statistics = average_statistics(task, module, dataset, query, device)
+            return Learned({STATISTICS: settings.train.learning_rate * statistics})
+        return self._local_epochs.train(task, module, source, dataset, assignment)
+
+    def _train_per_example(
+        self,
+        task: Task,
+        module: Module,
+        own_model: OwnModel | None,
+        dataset: Dataset[Any],
+        mechanism: Mechanism,
+        assignment: Assignment,
+    ) -> Difference:
+        """Train with each example's contribution bounded, and return the change of the weights."""
+        device = self._client.device
+        check_private_device(device)
+        start_training(module.to(device), private=True)
+        level = assignment.clipping.query
+        if isinstance(level, Level):
+            if not has_squared_error(task, len(level.outputs), device):
+                return _report_nothing(module, level)
+            start_predicting(module)
+        train = find_method(mechanism)  # from `privacy.one_step` or `privacy.dp_sgd`
+        with self._safeguards.open_examples(task, module, own_model, dataset, assignment) as examples:
+            return train(mechanism, module, examples)
+
+    def _warn_of_16_bit_study(self, module: Module, model: bytes) -> None:
+        """Warn once if the global model stores a trained weight in float16, as studies of earlier versions did."""
+        if self._has_reported_rounding:
+            return
+        stored = layout.load(model)
+        trained_names = [name for name, weight in module.named_parameters() if weight.requires_grad]
+        if any(name in stored and stored[name].dtype == np.float16 for name in trained_names):
+            self._has_reported_rounding = True
+            log.warning(
+                "%s: this study stores its weights in float16, which rounds small steps away: a new study stores "
+                "them in float32",
+                self._client.id,
+            )
 
     def _get_task(self, agreement: Agreement, settings: FederationSettings) -> Task:
         key = (settings.name, agreement.task)
@@ -197,3 +293,9 @@ class LocalTraining:
                 "torch.set_default_device(), and set `device` in client.toml instead; nothing was charged"
             )
         return task
+
+
+def _report_nothing(module: Module, level: Level) -> Difference:
+    """Return a level round's update before noise, at a site whose loss does not aim at the mean."""
+    zeros = {name: np.zeros(weight.shape) for name, weight in module.named_parameters() if weight.requires_grad}
+    return zeros | {STATISTICS: np.zeros(level.size)}

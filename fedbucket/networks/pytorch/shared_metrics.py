@@ -19,8 +19,8 @@ from fedbucket.networks.pytorch.metrics.omissions import collect_omissions
 from fedbucket.networks.pytorch.metrics.shape_groups import measure_groups
 from fedbucket.networks.pytorch.model_building import GlobalModels
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
+from fedbucket.networks.pytorch.privacy.secret_seeds import seed_secretly
 from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.training import seed_secretly
 from fedbucket.networks.tasks.code import drop_undefined_metrics, excuse_failed_metrics, require_usable_metrics
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import MAX_METRICS, Metrics

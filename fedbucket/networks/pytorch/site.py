@@ -21,7 +21,7 @@ from fedbucket.networks.pytorch.checks.row_independence import POSITIONAL_SPLIT,
 from fedbucket.networks.pytorch.kind import NeuralKind
 from fedbucket.networks.pytorch.local_training import LocalTraining
 from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
-from fedbucket.networks.pytorch.privacy.private_training import sums_clipped_gradients
+from fedbucket.networks.pytorch.privacy.methods import sums_clipped_gradients
 from fedbucket.networks.pytorch.task import Task, take_first
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice

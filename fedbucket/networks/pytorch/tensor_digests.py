@@ -5,7 +5,7 @@ Their main use is to detect a change in a model's *base*: its frozen weights, wh
 
 import hashlib
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -102,3 +102,11 @@ def _to_array(piece: Tensor) -> NDArray[Any]:
     # piece, which is slow on a busy machine.
     bits: NDArray[np.uint32] = np.left_shift(piece.view(torch.uint16).numpy(), 16, dtype=np.uint32)
     return bits.view(np.float32)
+
+
+def digest(tensors: Iterable[Tensor]) -> str:
+    """Return the hexadecimal SHA-256 of the contents of all `tensors`. Their shapes are not hashed."""
+    sha256 = hashlib.sha256()
+    for tensor in tensors:
+        sha256.update(tensor.cpu().contiguous().view(torch.uint8).numpy().data)
+    return sha256.hexdigest()

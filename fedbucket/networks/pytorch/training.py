@@ -1,31 +1,56 @@
 """The built-in trainer: mini-batch gradient descent without per-example clipping."""
 
-import hashlib
 import math
-from collections.abc import Collection, Iterable, Iterator, Sequence, Sized
+from collections.abc import Iterable, Iterator, Sized
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, cast
 
-import numpy as np
 import torch
 from torch.nn import Module
 from torch.utils.data import BatchSampler, DataLoader, Dataset, RandomSampler, TensorDataset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
-from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.networks.pytorch.accumulation import accumulate_gradient, densify_gradients, use_precision
 from fedbucket.networks.pytorch.data.collation import compute_loss, load_batches, tensors_of_task
 from fedbucket.networks.pytorch.fixed_statistics import PYTORCH_STATISTICS, StatisticsPlan
-from fedbucket.networks.pytorch.generators import TWISTER_WORDS, seed_numpy_and_python
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer, SharedAxes
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
+from fedbucket.networks.pytorch.rate_factors import RateFactors
 from fedbucket.networks.pytorch.snapshots import resume, snapshot, tensors_of
 from fedbucket.networks.pytorch.task import Task, seed_torch
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm
 from fedbucket.protocol.settings import TrainSettings
 
 _MAX_UNREAD_LOSSES = 1024
+
+
+class EpochPlan(NamedTuple):
+    """How a round of FedAvg departs from plain epochs.
+
+    Attributes:
+        is_private: whether the study uses differential privacy. If so, frozen batch normalisation keeps its statistics.
+        steps: the number of steps to take instead of whole epochs. The last epoch may then end early.
+        statistics: how batch normalisation treats its statistics, and the warm-up that this needs.
+        rates, damping, shared: as in `LocalOptimizer`, for `module.parameters()`.
+    """
+
+    is_private: bool = False
+    steps: int | None = None
+    statistics: StatisticsPlan = PYTORCH_STATISTICS
+    rates: RateFactors = RateFactors()
+    damping: float = 0.0
+    shared: SharedAxes | None = None
+
+
+PLAIN_EPOCHS = EpochPlan()
+
+
+class Fitted(NamedTuple):
+    """The mean loss of each epoch, and the optimizer after the last step."""
+
+    losses: list[float]
+    optimizer: LocalOptimizer
 
 
 def fit(
@@ -37,62 +62,30 @@ def fit(
     epochs: int,
     device: str,
     checkpointer: Checkpointer = NO_CHECKPOINTS,
-    private: bool = False,
-    rate_factors: Sequence[float | torch.Tensor] | None = None,
-    damping: float = 0.0,
-    undecayed: Sequence[int] = (),
-    exact_weights: dict[str, torch.Tensor] | None = None,
-    shared: SharedAxes | None = None,
-    denominators: dict[str, torch.Tensor] | None = None,
-    steps: int | None = None,
-    statistics: StatisticsPlan = PYTORCH_STATISTICS,
-    centred: Collection[int] = (),
-) -> list[float]:
-    """Train `module` in place by mini-batch gradient descent; return the mean loss of each epoch.
+    plan: EpochPlan = PLAIN_EPOCHS,
+) -> Fitted:
+    """Move `module` to `device`, and train it in place by mini-batch gradient descent.
 
-    With proximal_mu > 0, μ/2·‖w − w₀‖² is added to the loss, where w₀ are the weights before this training (FedProx,
-    Li et al. 2020).
-
-    Args:
-        seed: fixes the order of the examples and whatever randomness the model has.
-        device: where to compute; `module` is moved there.
-        checkpointer: stores the checkpoints. Resumed training gives bit-identical weights, and does not reload finished
-            batches.
-        private: whether the study uses differential privacy. If so, frozen batch normalisation keeps its statistics.
-        rate_factors, damping, undecayed, shared, centred: as in `LocalOptimizer`, for `module.parameters()`.
-        exact_weights: receives each parameter after training, in float32 if the module rounds it to 16 bits.
-        denominators: with Adam or AdamW, receives each trained parameter's `LocalOptimizer.find_denominator`.
-        steps: the number of steps to take instead of `epochs` whole epochs. The last epoch may then end early.
-        statistics: how batch normalisation treats its statistics, and the warm-up that this needs.
+    `seed` fixes the order of the examples and whatever randomness the model has. Training that resumes from a
+    checkpoint gives bit-identical weights, and does not reload finished batches. With proximal_mu > 0, μ/2·‖w − w₀‖² is
+    added to the loss, where w₀ are the weights before this training (FedProx, Li et al. 2020).
 
     Raises:
         TaskError: the task's model, data or loss failed.
         TrainingPaused, RoundClosed: from `checkpointer`.
     """
     seed_torch(seed)
-    _set_modes(module.to(device), private, statistics.fixed_layers)
+    _set_modes(module.to(device), plan.is_private, plan.statistics.fixed_layers)
     initial_weights = []
     if settings.proximal_mu:
         initial_weights = [parameter.detach().clone() for parameter in _list_trained(module)]
-    optimizer = LocalOptimizer(
-        module.parameters(),
-        settings.optimizer,
-        settings.learning_rate,
-        settings.momentum,
-        settings.weight_decay,
-        rate_factors,
-        damping,
-        undecayed,
-        shared=shared,
-        centred=centred,
-    )
+    optimizer = _make_optimizer(module, settings, plan)
 
     tensors = tensors_of_task(task, dataset)  # all inputs and targets, if they are two plain tensors in memory
     if tensors is not None:
         dataset = TensorDataset(*tensors)  # otherwise a Subset would be copied again in every epoch
     batching = _plan_batches(module, len(cast(Sized, dataset)), settings.batch_size)
-    if steps is None:
-        steps = epochs * batching.steps_per_epoch
+    steps = epochs * batching.steps_per_epoch if plan.steps is None else plan.steps
     rows_by_epoch = batching.count_rows_by_epoch(steps)
 
     shuffle_generator = torch.Generator().manual_seed(seed)
@@ -100,7 +93,7 @@ def fit(
     progress = resume(checkpointer, tensors_of(module), optimizer)
     taken = progress.get("steps", 0)
     loss_sums = _LossSums(progress.get("totals", [0.0] * len(rows_by_epoch)))
-    warmup_steps = min(statistics.warmup_steps, steps - 1)  # the last step has the full rate
+    warmup_steps = min(plan.statistics.warmup_steps, steps - 1)  # the last step has the full rate
     with task.blamed("training"):  # turns an error in the task's code into a TaskError
         for epoch in range(len(rows_by_epoch)):
             # After resuming, skip the batches of this epoch that the checkpoint already includes. Even a finished
@@ -118,12 +111,28 @@ def fit(
                 loss_sums.add(epoch, mean_loss, row_count)
                 checkpointer.step_done(partial(_checkpoint, module, optimizer, taken, loss_sums))
         totals = loss_sums.read()
-    if exact_weights is not None:
-        for name, parameter in module.named_parameters(remove_duplicate=False):
-            exact_weights[name] = optimizer.masters.find_exact(parameter)
-    if denominators is not None:
-        denominators.update(_name_denominators(module, optimizer))
-    return [total / rows for total, rows in zip(totals, rows_by_epoch, strict=True)]
+    return Fitted([total / rows for total, rows in zip(totals, rows_by_epoch, strict=True)], optimizer)
+
+
+def _make_optimizer(module: Module, settings: TrainSettings, plan: EpochPlan) -> LocalOptimizer:
+    return LocalOptimizer(
+        module.parameters(),
+        settings.optimizer,
+        settings.learning_rate,
+        settings.momentum,
+        settings.weight_decay,
+        plan.rates.factors,
+        plan.damping,
+        plan.rates.undecayed,
+        shared=plan.shared,
+        centred=plan.rates.centred,
+    )
+
+
+def list_exact_weights(module: Module, optimizer: LocalOptimizer) -> dict[str, torch.Tensor]:
+    """Return each parameter under all its names, in float32 if the module rounds it to 16 bits."""
+    named = module.named_parameters(remove_duplicate=False)
+    return {name: optimizer.masters.find_exact(parameter) for name, parameter in named}
 
 
 class _LossSums:
@@ -181,7 +190,7 @@ def _set_modes(module: Module, private: bool, fixed_layers: Iterable[Module]) ->
         layer.training = False  # `eval()` would also turn off a dropout layer inside it
 
 
-def _name_denominators(module: Module, optimizer: LocalOptimizer) -> dict[str, torch.Tensor]:
+def list_denominators(module: Module, optimizer: LocalOptimizer) -> dict[str, torch.Tensor]:
     """Return the denominator of each trained parameter, under all its names."""
     by_parameter = {parameter: optimizer.find_denominator(index) for index, parameter in enumerate(module.parameters())}
     named = module.named_parameters(remove_duplicate=False)
@@ -194,30 +203,6 @@ def _normalises_batches(module: Module) -> bool:
 
 def _checkpoint(module: Module, optimizer: LocalOptimizer, steps: int, loss_sums: _LossSums) -> Checkpoint:
     return snapshot(tensors_of(module), optimizer, {"steps": steps, "totals": loss_sums.read()})
-
-
-def digest(tensors: Iterable[torch.Tensor]) -> str:
-    """Return the hexadecimal SHA-256 of the contents of all `tensors`. Their shapes are not hashed."""
-    sha256 = hashlib.sha256()
-    for tensor in tensors:
-        sha256.update(tensor.cpu().contiguous().view(torch.uint8).numpy().data)
-    return sha256.hexdigest()
-
-
-def seed_secretly(uniforms: NoiseSource) -> None:
-    """Seed the random generators of torch, NumPy and Python so that nobody can guess their states.
-
-    torch's CPU generator uses only 32 bits of a seed, few enough for an attacker to try every seed. This function
-    therefore sets the whole state of that Mersenne Twister, which has 624 words.
-    """
-    # A uniform float64 has 53 random bits, and a GPU's generator uses all of them.
-    gpu_seed = int(uniforms(1)[0] * 2.0**53)
-    seed_torch(gpu_seed)
-    state = torch.get_rng_state().view(torch.int64)
-    words = uniforms(len(state[TWISTER_WORDS])) * 2.0**32  # each word has 32 bits
-    state[TWISTER_WORDS] = torch.from_numpy(words.astype(np.int64))
-    torch.set_rng_state(state.view(torch.uint8))
-    seed_numpy_and_python(hashlib.sha256(state.numpy().data).digest())  # a task may have seeded them publicly
 
 
 class _ResumedSampler(BatchSampler):

@@ -19,7 +19,8 @@ from fedbucket.networks.pytorch.metrics.all_scores import score_constant
 from fedbucket.networks.pytorch.metrics.scoring import score
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
-from fedbucket.networks.pytorch.privacy.private_training import digest_rows, private_rows
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
+from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
 from fedbucket.networks.pytorch.weights import load_into
 from fedbucket.protocol.errors import TaskError
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import fedbucket
 from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.training import fit
+from fedbucket.networks.pytorch.training import EpochPlan, fit
 from fedbucket.protocol.moment_weights import locate_tensors
 from fedbucket.protocol.settings import TrainSettings, read_federation
 from fedbucket.protocol.weights import layout
@@ -169,7 +169,9 @@ def test_a_partial_epoch_resumes_from_every_step(micro_batch):
 
     def train(checkpointer):
         module = task.model(seed=0)
-        losses = fit(task, module, TensorDataset(*draw(31)), settings, 0, 1, "cpu", checkpointer, steps=8)
+        losses = fit(
+            task, module, TensorDataset(*draw(31)), settings, 0, 1, "cpu", checkpointer, plan=EpochPlan(steps=8)
+        ).losses
         return losses, module.state_dict()
 
     whole = Saves()
@@ -186,7 +188,7 @@ def test_a_partial_epoch_reports_the_mean_loss_of_its_own_rows():
     task = make_task(model=lambda: nn.Linear(3, 2), data=lambda *_: None)
     rows = TensorDataset(torch.ones(35, 3), torch.zeros(35, dtype=torch.long))
     settings = TrainSettings(learning_rate=1e-9, batch_size=10)
-    whole, partial = fit(task, task.model(seed=0), rows, settings, 0, 1, "cpu", steps=5)
+    whole, partial = fit(task, task.model(seed=0), rows, settings, 0, 1, "cpu", plan=EpochPlan(steps=5)).losses
     assert partial == pytest.approx(whole)
 
 

@@ -289,7 +289,7 @@ def test_a_derived_study_remembers_an_own_loop(tmp_path):
 
 
 def test_a_site_without_weights_refuses_to_upload(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.networks.pytorch.round_training.has_moment_weights", lambda *_: False)
+    monkeypatch.setattr("fedbucket.networks.pytorch.local_epochs.fedavg_update.has_moment_weights", lambda *_: False)
     with pytest.raises(UnsupportedModel, match=r"train\.moment_weights"):
         run_round(tmp_path, secure_aggregation=True)
 

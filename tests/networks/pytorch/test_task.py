@@ -186,7 +186,7 @@ def test_a_plain_list_of_pairs_is_a_dataset(tmp_path: Path):
     loaded = task(tmp_path, "def data(source, split): return [(torch.ones(2), 1)] * 5")
     assert len(loaded.data("x", "train")) == 5
     assert len(loaded.data("x", "train", limit=3)) == 3
-    losses = fit(loaded, loaded.model(0), loaded.data("x", "train"), TRAINING, seed=0, epochs=1, device="cpu")
+    losses = fit(loaded, loaded.model(0), loaded.data("x", "train"), TRAINING, seed=0, epochs=1, device="cpu").losses
     assert losses[0] > 0
 
 

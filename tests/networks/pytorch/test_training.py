@@ -12,8 +12,9 @@ from torch.nn import BatchNorm1d, Dropout, Linear, Module, Sequential
 from torch.utils.data import TensorDataset
 
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate
+from fedbucket.networks.pytorch.privacy.secret_seeds import seed_secretly
 from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.training import fit, seed_secretly
+from fedbucket.networks.pytorch.training import fit
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import task
@@ -145,15 +146,15 @@ def test_epoch_losses_exclude_the_proximal_term(squares: Task):
     """The term has no gradient at the start, so both runs begin their second epoch at the same, moved weights."""
     plain = TrainSettings(learning_rate=RATE)
     proximal = TrainSettings(learning_rate=RATE, proximal_mu=2.0)
-    plain_losses = fit(squares, initial_module(), DATA, plain, seed=1, epochs=2, device="cpu")
-    proximal_losses = fit(squares, initial_module(), DATA, proximal, seed=1, epochs=2, device="cpu")
+    plain_losses = fit(squares, initial_module(), DATA, plain, seed=1, epochs=2, device="cpu").losses
+    proximal_losses = fit(squares, initial_module(), DATA, proximal, seed=1, epochs=2, device="cpu").losses
     assert plain_losses[1] < plain_losses[0]
     assert proximal_losses == pytest.approx(plain_losses)
 
 
 def test_epoch_loss_is_the_mean_over_examples(squares: Task):
     settings = TrainSettings(learning_rate=1e-30, proximal_mu=2.0, batch_size=3)  # the weights do not move
-    losses = fit(squares, initial_module(), DATA, settings, seed=1, epochs=2, device="cpu")
+    losses = fit(squares, initial_module(), DATA, settings, seed=1, epochs=2, device="cpu").losses
     residuals = initial_predictions(INPUTS) - TARGETS[:, 0]
     assert losses == [pytest.approx(np.mean(residuals**2), rel=1e-5)] * 2
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedbucket.networks.pytorch.privacy.private_steps import one_step
+from fedbucket.networks.pytorch.privacy.one_step import one_step
 from fedbucket.protocol.privacy.sensitivity import (
     client_sensitivity,
     example_sensitivity,

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fedbucket.client.privacy.secret_slots import Slots
-from fedbucket.networks.pytorch.privacy.private_steps import one_step
+from fedbucket.networks.pytorch.privacy.one_step import one_step
 from tests.security.regressions.neighbours import compare_neighbours
 
 

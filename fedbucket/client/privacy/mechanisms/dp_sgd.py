@@ -1,4 +1,4 @@
-"""Calibrate and account for DP-SGD. Training adds the noise (`networks.pytorch.privacy.private_steps.dp_sgd`)."""
+"""Calibrate and account for DP-SGD. Training adds the noise (`networks.pytorch.privacy.dp_sgd`)."""
 
 import logging
 import math

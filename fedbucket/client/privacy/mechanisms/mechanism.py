@@ -1,6 +1,6 @@
 """The interface of a privacy mechanism: it calibrates noise, adds it to a bounded sum and states the cost.
 
-A learner computes the sum and enforces its bound (for PyTorch tasks, `networks.pytorch.privacy.private_training`).
+A learner computes the sum and enforces its bound (for PyTorch tasks, `networks.pytorch.privacy.methods`).
 """
 
 import math

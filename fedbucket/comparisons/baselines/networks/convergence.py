@@ -80,7 +80,7 @@ def train_to_convergence(
     for epoch in range(0, _MAX_EPOCHS, _EPOCHS_AT_A_TIME):
         epoch_seed = derive_seed(seed, "baseline", epoch)
         try:
-            epoch_losses = fit(task, module, dataset, train, epoch_seed, _EPOCHS_AT_A_TIME, device, checkpointer=stops)
+            epoch_losses = fit(task, module, dataset, train, epoch_seed, _EPOCHS_AT_A_TIME, device, stops).losses
         except TrainingPaused:
             refresh_buffers(module)  # recompute the buffers that derive from the weights, as in spectral norm
             return module

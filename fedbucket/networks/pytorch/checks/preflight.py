@@ -59,14 +59,14 @@ from fedbucket.networks.pytorch.keras_models import list_keras_notes
 from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.model_building import build_trial_model
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row, Unloadable
-from fedbucket.networks.pytorch.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.networks.pytorch.per_example.non_raising import INVALID_VALUES
 from fedbucket.networks.pytorch.per_example.path_choice import PathChooser, has_no_inputs
+from fedbucket.networks.pytorch.per_example.row_sums import RowSums, bind_rows
 from fedbucket.networks.pytorch.per_example.synthetic_rows import vary_synthetic_rows
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
-from fedbucket.networks.pytorch.privacy.private_training import private_rows
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.training import digest
+from fedbucket.networks.pytorch.tensor_digests import digest
 from fedbucket.networks.pytorch.weights import list_floating
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel

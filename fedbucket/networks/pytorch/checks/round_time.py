@@ -23,12 +23,13 @@ from fedbucket.client.privacy.secret_slots import PADDING_SLOT, count_slots
 from fedbucket.networks.pytorch.accumulation import limit_micro_batch
 from fedbucket.networks.pytorch.frozen_weights import list_frozen
 from fedbucket.networks.pytorch.model_building import build_trial_model
-from fedbucket.networks.pytorch.per_example.lazy_rows import bind_rows
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
-from fedbucket.networks.pytorch.privacy.private_training import digest_rows, private_rows
+from fedbucket.networks.pytorch.per_example.row_sums import bind_rows
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
+from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
 from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.pytorch.tensor_digests import digest_of
-from fedbucket.networks.pytorch.training import fit
+from fedbucket.networks.pytorch.training import EpochPlan, fit
 from fedbucket.networks.tasks.few_steps import expect_min_steps
 from fedbucket.networks.tasks.site_steps import count_own_steps, plan_site_steps
 from fedbucket.protocol.moment_weights import allows_moment_weights
@@ -143,7 +144,7 @@ class RoundTimer:
     def _fit(self, module: Module, sample: Dataset[Any]) -> None:
         is_private = self.settings.uses_dp
         train = limit_micro_batch(self.settings.train, self.client.micro_batch)
-        fit(self.task, module, sample, train, seed=0, epochs=1, device=self.client.device, private=is_private)
+        fit(self.task, module, sample, train, seed=0, epochs=1, device=self.client.device, plan=EpochPlan(is_private))
 
     def _mostly_takes_general_path(self, module: Module, own_model: OwnModel, sample: Dataset[Any]) -> bool:
         general_path_count = self._run_trial_sum(module, own_model, sample)

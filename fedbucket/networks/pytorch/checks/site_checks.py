@@ -21,7 +21,7 @@ from fedbucket.networks.pytorch.frozen_weights import list_frozen
 from fedbucket.networks.pytorch.peft.peft_export import warn_of_failing_export
 from fedbucket.networks.pytorch.peft.peft_models import has_adapter
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
-from fedbucket.networks.pytorch.privacy.private_training import check_model_for_privacy
+from fedbucket.networks.pytorch.privacy.methods import check_model_for_privacy
 from fedbucket.networks.pytorch.task import Task, take_first
 from fedbucket.networks.pytorch.tensor_digests import digest_of
 from fedbucket.protocol.errors import TaskError

@@ -25,7 +25,7 @@ from fedbucket.learners.ranks import Frames, Ranks
 from fedbucket.networks.pytorch.distributed.rank_messages import RankReply, RankRequest, list_changing_tensors, pack
 from fedbucket.networks.pytorch.per_example.clipped_sum import SLOTS, ClippedSum, warn_of_zeroed_examples
 from fedbucket.networks.pytorch.per_example.general_path import allocate_sums
-from fedbucket.networks.pytorch.per_example.lazy_rows import RowSums
+from fedbucket.networks.pytorch.per_example.row_sums import RowSums
 from fedbucket.networks.pytorch.snapshots import resume, snapshot
 from fedbucket.protocol.errors import RankLost, RoundClosed, TaskError, TrainingPaused
 

@@ -25,14 +25,15 @@ from fedbucket.networks.pytorch.distributed.rank_messages import (
     pack,
 )
 from fedbucket.networks.pytorch.model_building import GlobalModels
-from fedbucket.networks.pytorch.per_example.lazy_rows import RowSums, bind_rows
+from fedbucket.networks.pytorch.per_example.row_sums import RowSums, bind_rows
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
 from fedbucket.networks.pytorch.privacy.batch_norm import hold_statistics
 from fedbucket.networks.pytorch.privacy.level_plan import start_predicting
-from fedbucket.networks.pytorch.privacy.private_training import digest_rows, private_rows, reseed_held_generators
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
+from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
+from fedbucket.networks.pytorch.privacy.secret_seeds import reseed_held_generators, seed_secretly
 from fedbucket.networks.pytorch.scaling.placement import balance_targets
 from fedbucket.networks.pytorch.task import Task, load_task, take_first
-from fedbucket.networks.pytorch.training import seed_secretly
 from fedbucket.networks.tasks.code import approved_digest
 from fedbucket.protocol.clipping import read_clipping
 from fedbucket.protocol.errors import FedbucketError

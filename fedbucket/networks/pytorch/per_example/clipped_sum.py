@@ -15,7 +15,7 @@ finds these layers. A wrongly detected layer would cost accuracy but no privacy,
 the same vector that is summed.
 
 Dropout draws separately for every slot, including empty ones, so removing an example changes no other draw. The draws
-must be secret (`networks.pytorch.training.seed_secretly`).
+must be secret (`networks.pytorch.privacy.secret_seeds`).
 
 Every pass, and every trial, starts from the same state of the model (`networks.pytorch.per_example.model_state`).
 Otherwise an attribute could carry an example into later micro-batches.

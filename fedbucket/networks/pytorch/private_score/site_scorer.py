@@ -28,10 +28,10 @@ from fedbucket.networks.pytorch.model_building import GlobalModels, build_trial_
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row, draw_key
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser
 from fedbucket.networks.pytorch.per_example.synthetic_rows import vary_synthetic_rows
+from fedbucket.networks.pytorch.privacy.secret_seeds import seed_secretly
 from fedbucket.networks.pytorch.private_score.class_probe import ClassProbe
 from fedbucket.networks.pytorch.private_score.example_scorer import ExampleScorer
 from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.training import seed_secretly
 from fedbucket.networks.pytorch.weights import find_ties
 from fedbucket.networks.tasks.score_vectors import encode_failure
 from fedbucket.protocol.clipping import STATISTICS

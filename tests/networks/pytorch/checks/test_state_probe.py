@@ -6,7 +6,7 @@ from torch.nn.modules.module import register_module_forward_hook
 
 import fedbucket
 from fedbucket.networks.pytorch.checks.state_probe import StateProbe
-from fedbucket.networks.pytorch.round_training import RoundTrainer
+from fedbucket.networks.pytorch.local_training import LocalTraining
 from fedbucket.protocol.errors import UnsupportedModel
 from tests.support.federations.connected import Federation, poll
 from tests.support.neural.linear import draw_rows
@@ -21,18 +21,18 @@ LOSS = torch.nn.MSELoss()
 def probed_rounds(monkeypatch):
     trained = []
     probed = set()
-    train = RoundTrainer.train
+    train = LocalTraining.__call__
     watch = StateProbe.watch
 
-    def record_round(trainer, task, source, dataset, assignment):
+    def record_round(training, assignment):
         trained.append(assignment.round)
-        return train(trainer, task, source, dataset, assignment)
+        return train(training, assignment)
 
     def record_probe(*arguments):
         probed.add(trained[-1])
         return watch(*arguments)
 
-    monkeypatch.setattr(RoundTrainer, "train", record_round)
+    monkeypatch.setattr(LocalTraining, "__call__", record_round)
     monkeypatch.setattr(StateProbe, "watch", record_probe)
     return probed
 

@@ -19,7 +19,7 @@ import torch
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.deployment.runtime.sites import SiteUpdates
 from fedbucket.networks.pytorch.distributed.rank_sums import DividedSums
-from fedbucket.networks.pytorch.per_example.lazy_rows import RowSums
+from fedbucket.networks.pytorch.per_example.row_sums import RowSums
 from fedbucket.ui.cli import main
 
 RANK = int(os.environ["RANK"])

@@ -13,7 +13,8 @@ from torch.nn.functional import cross_entropy
 from fedbucket.client.privacy.secret_slots import MAX_CANCELLATION, MAX_PRODUCT_TERMS, rounding_margin
 from fedbucket.networks.pytorch.per_example import gradients
 from fedbucket.networks.pytorch.per_example.gradients import Factored, Product, linear_gradient
-from fedbucket.networks.pytorch.per_example.lazy_rows import LazyClippedGradients, split_stacked
+from fedbucket.networks.pytorch.per_example.lazy_rows import split_stacked
+from fedbucket.networks.pytorch.per_example.row_sums import LazyClippedGradients
 from tests.support.neural.cancelling import draw_cancelling_case, without_allowance
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, reference_clipped_sum
 

@@ -19,9 +19,10 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.networks.pytorch.first_model import initial_model
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath
-from fedbucket.networks.pytorch.per_example.lazy_rows import LazyClippedGradients, LazyRows
+from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
 from fedbucket.networks.pytorch.per_example.model_state import ModelState
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser, copy_trained, is_typical_length
+from fedbucket.networks.pytorch.per_example.row_sums import LazyClippedGradients
 from fedbucket.protocol.errors import TrainingPaused, UnsupportedModel
 from tests.support.neural.clipped import PausesOnce
 from tests.support.neural.tasks import assignment, make_task, study, trainer

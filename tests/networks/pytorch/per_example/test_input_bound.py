@@ -14,7 +14,7 @@ from fedbucket.client.privacy.bounded_step import INPUTS, TALLY, TALLY_SIZE, bui
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT, draw_round_slots
 from fedbucket.networks.pytorch.per_example import float32_sum
 from fedbucket.networks.pytorch.per_example.lazy_rows import split_stacked
-from fedbucket.networks.pytorch.privacy.private_steps import one_step
+from fedbucket.networks.pytorch.privacy.one_step import one_step
 from fedbucket.protocol.centres import CentredLayer, Centres
 from fedbucket.protocol.clipping import STATISTICS, Clipping
 from fedbucket.protocol.errors import TrainingPaused

@@ -16,8 +16,9 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.networks.pytorch.checks.examples import NoExamples
 from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows, bind_rows, split_stacked
+from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows, split_stacked
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck, nan_instead_of_errors
+from fedbucket.networks.pytorch.per_example.row_sums import bind_rows
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
 from tests.support.neural.tasks import assignment, make_task, study, trainer
 

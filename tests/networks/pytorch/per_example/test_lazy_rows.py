@@ -23,8 +23,9 @@ from fedbucket.client.privacy.secret_slots import PADDING_SLOT, random_slots
 from fedbucket.networks.pytorch.data.structures import group_rows
 from fedbucket.networks.pytorch.per_example import float32_sum
 from fedbucket.networks.pytorch.per_example.clipped_sum import ClippedGradients
-from fedbucket.networks.pytorch.per_example.lazy_rows import LazyClippedGradients, LazyRows
+from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
 from fedbucket.networks.pytorch.per_example.row_loading import lazy_rows
+from fedbucket.networks.pytorch.per_example.row_sums import LazyClippedGradients
 from fedbucket.networks.pytorch.task import Task
 
 CLIP = 0.5

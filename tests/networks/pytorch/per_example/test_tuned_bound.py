@@ -16,7 +16,7 @@ from fedbucket.client.privacy.bounded_step import TALLY, TALLY_SIZE, build_step
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.networks.pytorch.per_example import float32_sum
 from fedbucket.networks.pytorch.per_example.lazy_rows import split_stacked
-from fedbucket.networks.pytorch.privacy.private_steps import one_step
+from fedbucket.networks.pytorch.privacy.one_step import one_step
 from fedbucket.protocol.clipping import HISTOGRAM, LARGEST_CLIP_NORM, SMALLEST_CLIP_NORM, STATISTICS, Clipping
 from fedbucket.protocol.errors import TrainingPaused
 from tests.support.neural.clipped import PausesOnce

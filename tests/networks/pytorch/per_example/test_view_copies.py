@@ -8,7 +8,7 @@ from torch.func import vmap
 from torch.nn.functional import cross_entropy
 
 from fedbucket.networks.pytorch.per_example.layer_hooks import Taps, per_example_mode
-from fedbucket.networks.pytorch.per_example.lazy_rows import bind_rows
+from fedbucket.networks.pytorch.per_example.row_sums import bind_rows
 from tests.support.neural.clipped import clipped_gradient_sum, reference_clipped_sum
 
 FEATURES = 100

@@ -14,8 +14,8 @@ from fedbucket.client.privacy.audit import audit
 from fedbucket.client.privacy.secret_slots import count_slots
 from fedbucket.networks.pytorch.per_example.clipped_sum import UnsupportedModel
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
-from fedbucket.networks.pytorch.privacy import private_steps
-from fedbucket.networks.pytorch.privacy.private_steps import DpSgd, dp_sgd, one_step
+from fedbucket.networks.pytorch.privacy.dp_sgd import DpSgd, dp_sgd
+from fedbucket.networks.pytorch.privacy.one_step import one_step
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots
 from tests.support.neural.position_search import adversarial_case
 
@@ -113,7 +113,7 @@ def test_row_bound_holds_for_adversarial_weights(monkeypatch, rate):
             recorded.extend(total)
             return np.zeros_like(total)  # a zero gradient leaves the model unchanged for the next run
 
-        monkeypatch.setattr(private_steps, "release", record_sum)
+        monkeypatch.setattr("fedbucket.networks.pytorch.privacy.dp_sgd.release", record_sum)
         run(model, x, y, settings, uniforms=np.random.default_rng(3).random)
         return np.array(recorded)
 

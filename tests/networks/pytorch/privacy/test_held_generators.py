@@ -18,7 +18,8 @@ from fedbucket.networks.pytorch.generators import keep_states, seed_each
 from fedbucket.networks.pytorch.held_generators import find_generators
 from fedbucket.networks.pytorch.model_building import GlobalModels
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath
-from fedbucket.networks.pytorch.privacy.private_training import digest_rows, private_rows
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
+from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
 from fedbucket.networks.pytorch.shared_metrics import evaluate_global_model
 from fedbucket.networks.pytorch.task import task_of
 from fedbucket.protocol.settings import ClientSettings

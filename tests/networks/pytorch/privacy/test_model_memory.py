@@ -18,8 +18,9 @@ import fedbucket
 from fedbucket.networks.pytorch.per_example.model_state import ModelState
 from fedbucket.networks.pytorch.per_example.path_choice import copy_trained
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
-from fedbucket.networks.pytorch.privacy.private_steps import DpSgd, dp_sgd, one_step
-from fedbucket.networks.pytorch.privacy.private_training import private_rows
+from fedbucket.networks.pytorch.privacy.dp_sgd import DpSgd, dp_sgd
+from fedbucket.networks.pytorch.privacy.one_step import one_step
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from tests.support.federations.connected import EXAMPLES, Federation, poll
 from tests.support.neural.tasks import make_task, separable, study, train_rounds, trainer
 

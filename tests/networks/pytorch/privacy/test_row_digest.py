@@ -6,7 +6,8 @@ import torch
 from PIL import Image
 from torch import nn
 
-from fedbucket.networks.pytorch.privacy.private_training import digest_rows, private_rows
+from fedbucket.networks.pytorch.privacy.private_examples import private_rows
+from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
 from fedbucket.networks.pytorch.task import task_of
 
 TASK = task_of({"model": nn.Identity, "data": lambda *_: None}, "")

@@ -12,8 +12,8 @@ from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.client.privacy.step_noise import find_step_noise
 from fedbucket.comparisons.baselines.networks.convergence import baseline_training_settings
 from fedbucket.local.tuning import is_near_constant
+from fedbucket.networks.pytorch.privacy.dp_sgd import DpSgd, dp_sgd
 from fedbucket.networks.pytorch.privacy.gradient_norms import measure_gradient_norms
-from fedbucket.networks.pytorch.privacy.private_steps import DpSgd, dp_sgd
 from fedbucket.networks.pytorch.task import load_task
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import read_federation

@@ -1,15 +1,10 @@
-"""The two algorithms for local training with example-level differential privacy.
+"""DP-SGD (Abadi et al., "Deep Learning with Differential Privacy", CCS 2016): sample, clip, add noise, and step.
 
-`one_step` is one full-batch step of clipped gradients. Its result becomes private when the release adds noise.
-`dp_sgd` (Abadi et al., "Deep Learning with Differential Privacy", CCS 2016) adds noise in every step, so its result is
-post-processing and needs no further noise. The privacy cost of `dp_sgd` is that of
+Every step has noise, so the result is post-processing and needs no further noise. Its privacy cost is that of
 `client.privacy.accounting.SampledSteps` with the same sampling probability, noise multiplier and steps.
 
 With `proximal_mu` = μ, a step is X ← X − η(g + μ(X − X_global)) + noise: the Ornstein-Uhlenbeck process with drift
 μ(X_global − X), discretised. The guarantee comes from the composed steps, not from the drift, which is post-processing.
-
-An example's *slot* is its position in a padded batch. Rounding errors depend on that position, so slots are random and
-secret (see `per_example.slots`).
 """
 
 from dataclasses import dataclass
@@ -19,21 +14,23 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.nn import Module
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
-from fedbucket.client.privacy.bounded_step import build_step
-from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.lattice import padded_sensitivity, release
+from fedbucket.client.privacy.mechanisms import Difference
+from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.client.privacy.secret_slots import Slots, count_slots, random_slots
+from fedbucket.client.privacy.secret_slots import count_slots, random_slots
 from fedbucket.networks.pytorch.distributed.rank_sums import save_if_rank_is_lost
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer
 from fedbucket.networks.pytorch.per_example.layer_hooks import Loss
-from fedbucket.networks.pytorch.per_example.lazy_rows import Divide, LazyRows, bind_rows, count_examples
+from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows, count_examples
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
+from fedbucket.networks.pytorch.per_example.row_sums import Divide, bind_rows
 from fedbucket.networks.pytorch.privacy.derived_buffers import refresh_buffers
+from fedbucket.networks.pytorch.privacy.private_examples import Examples, require_at_most_declared
 from fedbucket.networks.pytorch.snapshots import resume, snapshot
-from fedbucket.protocol.clipping import Clipping, InputQuery, Phase
 from fedbucket.protocol.privacy.checks import (
     require_inside_unit_interval,
     require_non_negative,
@@ -94,6 +91,36 @@ class DpSgd:
         require_positive_integer("declared_examples", self.declared_examples)
 
 
+def train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples) -> Difference:
+    """Take a round's steps of DP-SGD, each with its own secret sample and noise."""
+    train = mechanism.settings.train.for_round(examples.round, mechanism.settings.rounds)
+    hyperparameters = DpSgd(
+        clip_norm=mechanism.privacy.clip_norm,
+        noise_multiplier=mechanism.event.noise_multiplier,
+        sampling_probability=mechanism.event.sampling_probability,
+        steps=mechanism.event.steps,
+        learning_rate=train.learning_rate,
+        declared_examples=mechanism.entry.examples,
+        optimizer=train.optimizer,
+        momentum=train.momentum,
+        proximal_mu=train.proximal_mu,
+        micro_batch=examples.micro_batch,
+        weight_decay=train.weight_decay,
+    )
+    return dp_sgd(
+        module,
+        examples.loss,
+        examples.inputs,
+        examples.targets,
+        hyperparameters,
+        normals=examples.normals,
+        uniforms=examples.uniforms,
+        checkpointer=examples.checkpointer,
+        own_model=examples.own_model,
+        distribute_sums=examples.distribute_sums,
+    )
+
+
 def dp_sgd(
     model: nn.Module,
     loss: Loss,
@@ -137,7 +164,7 @@ def dp_sgd(
         ValueError: more examples than were declared.
         TrainingPaused, RoundClosed: from `checkpointer`.
     """
-    _require_at_most_declared(inputs, settings.declared_examples)
+    require_at_most_declared(inputs, settings.declared_examples)
     expected_batch_size = settings.sampling_probability * settings.declared_examples
     local_sums = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own_model)
     sum_clipped = distribute_sums(local_sums) if distribute_sums else local_sums
@@ -174,55 +201,6 @@ def dp_sgd(
         checkpointer.step_done(partial(snapshot, parameters, optimizer, {"steps": step + 1}))
     trained = {name: optimizer.masters.find_exact(parameter) for name, parameter in parameters.items()}
     return {name: _float64(weight) - _float64(initial[name]) for name, weight in trained.items()}
-
-
-def one_step(
-    model: nn.Module,
-    loss: Loss,
-    inputs: Tensor | LazyRows,
-    targets: Tensor | None,
-    *,
-    learning_rate: float,
-    clip_norm: float,
-    declared_examples: int,
-    slots: Slots,
-    micro_batch: int | None = None,
-    checkpointer: Checkpointer = NO_CHECKPOINTS,
-    own_model: OwnModel | None = None,
-    distribute_sums: Divide | None = None,
-    phase: Phase | None = None,
-    query: InputQuery | None = None,
-) -> dict[str, NDArray[np.float64]]:
-    """Return the update u = −η(1/n)Σ clip(∇ℓ_i, C) by parameter name, in float64. The caller must still add noise.
-
-    Its sensitivity is `protocol.privacy.sensitivity.one_step_sensitivity`, provided that each example common to two
-    neighbouring data sets has the same slot in both. Production draws the slots with `draw_round_slots`. The model is
-    not changed. A checkpoint can be saved after each micro-batch, and a resumed sum gives the same bytes.
-
-    With a `phase`, the update is that of self-tuning (`protocol.clipping`), and has the sensitivity of C = 1.
-    A `query` then adds the statistics of the layers' inputs.
-
-    Raises:
-        UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
-        ValueError: more examples than were declared, or a number out of its range.
-    """
-    learning_rate = require_positive("learning_rate", learning_rate)
-    example_count = require_positive_integer("declared_examples", declared_examples)
-    rate_per_example = learning_rate / example_count
-    _require_at_most_declared(inputs, declared_examples)
-    local_sums = bind_rows(
-        model, loss, clip_norm, micro_batch, inputs, targets, own_model, with_tally=phase is not None, query=query
-    )
-    sum_clipped = distribute_sums(local_sums) if distribute_sums else local_sums
-    # `slots` holds the index of each slot's example. With None for the sample, these indices refer to all rows.
-    clipped_sums = sum_clipped(None, slots, checkpointer).tensors
-    arrays = {name: total.cpu().numpy() for name, total in clipped_sums.items()}
-    return build_step(Disposable(arrays), Clipping(clip_norm, phase, query), rate_per_example, len(slots))
-
-
-def _require_at_most_declared(inputs: Tensor | LazyRows, declared_examples: int) -> None:
-    if count_examples(inputs) > declared_examples:
-        raise ValueError(f"inputs: expected at most the {declared_examples} declared examples, got more")
 
 
 def _draw_poisson_sample(row_count: int, settings: DpSgd, uniforms: NoiseSource) -> NDArray[np.int64]:

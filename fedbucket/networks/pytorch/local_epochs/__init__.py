@@ -1,0 +1,1 @@
+"""FedAvg's local epochs, without per-example clipping. Start at `fedavg_update`."""
