@@ -26,11 +26,11 @@ from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.rounds import Client
 from fedbucket.comparisons.baselines.networks.convergence import train_to_convergence
 from fedbucket.networks.pytorch.checks.examples import training_data
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.local_training import LocalTraining
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate
-from fedbucket.networks.pytorch.task import Task, load_task
-from fedbucket.networks.pytorch.weights import load_into
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.weights import load_into
+from fedbucket.networks.pytorch.site_round import LocalTraining
+from fedbucket.networks.pytorch.user_task.task import Task, load_task
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import (
     Agreement,

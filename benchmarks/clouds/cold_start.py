@@ -88,7 +88,7 @@ def _measure_package(cloud: str, variant: str, folder: str, repeats: int) -> lis
             "train": "scipy.special",
         }
     elif variant == "client":
-        steps["train"] = "fedbucket.networks.pytorch.local_training"
+        steps["train"] = "fedbucket.networks.pytorch.site_round"
     modules = list(steps.values())
     _measure_imports(unpacked, modules)  # a first run compiles the bytecode
     runs = [_measure_imports(unpacked, modules) for _ in range(repeats)]

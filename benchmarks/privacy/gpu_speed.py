@@ -37,8 +37,8 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.noise import system_uniforms
 from fedbucket.client.privacy.secret_slots import draw_round_slots
 from fedbucket.networks.pytorch.local_epochs import fedavg_update
+from fedbucket.networks.pytorch.local_epochs.gradient_descent import fit
 from fedbucket.networks.pytorch.per_example.row_sums import bind_rows
-from fedbucket.networks.pytorch.training import fit
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.stores import ANY_SIZE, open_store

@@ -15,8 +15,8 @@ from torch.nn.functional import cross_entropy
 from examples.in_memory import Partition
 from examples.prepare import Data
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.weights import load_into
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.weights import load_into
 
 
 def train_federated(partition: Partition, mechanism: DpSgdMechanism) -> Iterator[nn.Module]:

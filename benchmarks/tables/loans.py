@@ -31,8 +31,8 @@ from examples.in_memory import run
 from examples.prepare import Data, hold_out, write_data
 from fedbucket.comparisons.baselines.networks.convergence import train_to_convergence
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate
-from fedbucket.networks.pytorch.task import Task, load_task
-from fedbucket.networks.pytorch.weights import load_into
+from fedbucket.networks.pytorch.model_weights.weights import load_into
+from fedbucket.networks.pytorch.user_task.task import Task, load_task
 from fedbucket.protocol.settings import Table, read_federation
 from fedbucket.reports.runs.folder import FederationFolder, read_folder
 from fedbucket.tables.rows.encoding import read_rows

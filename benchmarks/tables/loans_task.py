@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import Dataset, TensorDataset
 
 from fedbucket.learners.built_in import task_file
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.settings import Table
 
 TABLE: Table  # the agreed [table], which fedbucket sets before it runs this file

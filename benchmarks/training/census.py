@@ -42,7 +42,7 @@ from fedbucket.networks.pytorch.per_example.path_choice import PathChooser
 from fedbucket.networks.pytorch.per_example.row_sums import RowSums, bind_rows
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
 from fedbucket.networks.pytorch.privacy.private_examples import private_rows
-from fedbucket.networks.pytorch.task import Task, load_task
+from fedbucket.networks.pytorch.user_task.task import Task, load_task
 
 _TASKS = Path(__file__).resolve().parent / "architectures"
 _ROWS = 64

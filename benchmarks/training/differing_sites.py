@@ -29,7 +29,7 @@ from benchmarks.printing import publish
 from benchmarks.training.differing_jobs import HELD_OUT_JOBS, JOBS, DifferingJob
 from fedbucket.comparisons.evaluators.rehearsal import RehearsalEvaluator
 from fedbucket.networks.pytorch.metrics.measures import compute_measures, total_batches
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 
 _SIMULATED = ("alone", "federated", "personalized")
 _ALL_JOBS = JOBS | HELD_OUT_JOBS

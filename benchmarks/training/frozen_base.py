@@ -22,8 +22,8 @@ from benchmarks.aggregation.memory import peak_mib
 from benchmarks.printing import publish
 from fedbucket.learners.kind import Functions
 from fedbucket.local.run import run_federation
-from fedbucket.networks.pytorch.frozen_weights import list_frozen
-from fedbucket.networks.pytorch.tensor_digests import checksum_of, digest_of
+from fedbucket.networks.pytorch.model_weights.frozen_weights import list_frozen
+from fedbucket.networks.pytorch.model_weights.tensor_digests import checksum_of, digest_of
 from fedbucket.studies.create import new_federation
 
 _SMALL_MIB = 32  # the size of one frozen tensor; growth is measured against a base of one such tensor

@@ -24,7 +24,7 @@ from transformers import BertConfig, BertForSequenceClassification, ResNetConfig
 
 import fedbucket
 from fedbucket.client.assignment import Assignment
-from fedbucket.networks.pytorch import local_training
+from fedbucket.networks.pytorch import site_round
 from fedbucket.networks.pytorch.privacy.safeguards import Safeguards
 
 JOBS = ("head", "norms", "bert", "features")
@@ -98,9 +98,9 @@ def measure(job: str) -> tuple[float, float]:
 
     private_seconds = []
     plain_seconds = []
-    train = local_training.LocalTraining.__call__
+    train = site_round.LocalTraining.__call__
 
-    def repeat(training: local_training.LocalTraining, assignment: Assignment) -> None:
+    def repeat(training: site_round.LocalTraining, assignment: Assignment) -> None:
         gc.unfreeze()  # only a rehearsal freezes the garbage collector
         for _ in range(_PROBED_ROUNDS + _REPEATS):
             private_seconds.append(measure_cpu_seconds(partial(train, training, assignment)))
@@ -108,8 +108,8 @@ def measure(job: str) -> tuple[float, float]:
         raise _Measured
 
     with (
-        patch.object(local_training.LocalTraining, "__call__", repeat),
-        patch.object(local_training, "Safeguards", make_real_safeguards),
+        patch.object(site_round.LocalTraining, "__call__", repeat),
+        patch.object(site_round, "Safeguards", make_real_safeguards),
         warnings.catch_warnings(action="ignore"),
         suppress(_Measured),
     ):

@@ -28,7 +28,7 @@ from fedbucket.comparisons.baselines.networks.rivals import train_rival
 from fedbucket.comparisons.baselines.networks.work import Allowance
 from fedbucket.learners.results.scores import gains
 from fedbucket.networks.pytorch.metrics.measures import score_measures
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 
 _TUTORIAL = Path(__file__).parents[2] / "docs/tutorial/the-loop-by-hand.md"
 _COVERAGE_JOBS = ("bad-loans", "card-defaults", "churn", "digits")

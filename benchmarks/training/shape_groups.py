@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from benchmarks.printing import publish
 from fedbucket.learners.results.scores import Gain, gains
 from fedbucket.networks.pytorch.metrics.scoring import score
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 
 _POPULATION = 4000
 _TEST_SCANS = 30

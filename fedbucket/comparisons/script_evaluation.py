@@ -30,10 +30,10 @@ from fedbucket.networks.pytorch.metrics.all_scores import score_best_constant, s
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
 from fedbucket.networks.pytorch.metrics.held_out import measure_held_out
 from fedbucket.networks.pytorch.metrics.omissions import collect_omissions
-from fedbucket.networks.pytorch.script_model import ScriptModel, training_in_script
-from fedbucket.networks.pytorch.script_modes import suspend_script_modes
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.weights import add_tied_names, load_into
+from fedbucket.networks.pytorch.model_weights.weights import add_tied_names, load_into
+from fedbucket.networks.pytorch.user_task.script_model import ScriptModel, training_in_script
+from fedbucket.networks.pytorch.user_task.script_modes import suspend_script_modes
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics

@@ -13,10 +13,10 @@ from torch.utils.data import TensorDataset, default_collate
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
+from fedbucket.networks.pytorch.local_epochs.gradient_descent import fit
 from fedbucket.networks.pytorch.per_example import lazy_rows, micro_batch, row_sums
 from fedbucket.networks.pytorch.privacy.private_examples import private_rows
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.training import fit
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.centres import CentredLayer, Centres
 from fedbucket.protocol.settings import TrainSettings
 

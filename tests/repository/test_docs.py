@@ -614,6 +614,6 @@ def default(field: Any) -> str:
 def test_documented_task_has_every_task_function() -> None:
     (_, source), *_ = blocks((ROOT / "docs/how-to/pytorch-task.md").read_text(encoding="utf-8"), "python")
     functions = {node.name for node in ast.parse(source).body if isinstance(node, ast.FunctionDef)}
-    task = (ROOT / "fedbucket/networks/pytorch/task.py").read_text(encoding="utf-8")
+    task = (ROOT / "fedbucket/networks/pytorch/user_task/task.py").read_text(encoding="utf-8")
     described = ast.get_docstring(ast.parse(task)) or ""
     assert functions == set(re.findall(r"def (\w+)\(", described))

@@ -26,7 +26,7 @@ from fedbucket.protocol.weights import layout
 
 if TYPE_CHECKING:
     from fedbucket.comparisons.script_evaluation import LocalOnly
-    from fedbucket.networks.pytorch.script_model import InitialModel, ScriptModel
+    from fedbucket.networks.pytorch.user_task.script_model import InitialModel, ScriptModel
 
 
 class ModuleTrainer:
@@ -62,7 +62,7 @@ class ModuleTrainer:
 
     def copy_initial_module(self, model: Any) -> None:
         """Copy the first module that the script passes, before any global weights are loaded into it."""
-        from fedbucket.networks.pytorch.keras_models import has_keras_layers
+        from fedbucket.networks.pytorch.user_task.keras_models import has_keras_layers
 
         # A Keras model needs no copy, because training rebuilds it with the script's builder function.
         if self._model is None and not has_keras_layers(model):
@@ -131,7 +131,7 @@ class ModuleTrainer:
     def _check_device_and_precision(self, model: Any, assignment: Assignment) -> None:
         """Raise SettingsError if client.toml's device is missing, and warn if the script expects another setting."""
         from fedbucket.networks.pytorch.devices import warn_of_other_device
-        from fedbucket.networks.pytorch.script_modes import warn_of_autocast
+        from fedbucket.networks.pytorch.user_task.script_modes import warn_of_autocast
 
         client = assignment.client
         assert client is not None, "a round names its client"
@@ -144,7 +144,7 @@ class ModuleTrainer:
     def _get_script_model(self, model: Any) -> "ScriptModel":
         """Return the `ScriptModel` of `model`, which is reused for as long as the script passes the same model."""
         from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
-        from fedbucket.networks.pytorch.script_model import ScriptModel
+        from fedbucket.networks.pytorch.user_task.script_model import ScriptModel
 
         if self._model is None or self._model.original != model:
             self._model = ScriptModel(
@@ -176,7 +176,7 @@ def apply_names(
     """
     from fedbucket.networks.pytorch.data.agreed_names import warn_of_other_classes
     from fedbucket.networks.pytorch.data.frames import read_frames
-    from fedbucket.networks.pytorch.script_model import measure_script_widths
+    from fedbucket.networks.pytorch.user_task.script_model import measure_script_widths
 
     def find_widths(arrays: tuple[Any, ...]) -> set[int]:
         return set() if model is None else measure_script_widths(model, collate, call, arrays)
@@ -208,7 +208,7 @@ def load_module(module: Any, content: bytes) -> Any:
     is_builder = inspect.isroutine(module) or isinstance(module, type | partial)
     if not is_builder and not hasattr(module, "named_modules"):
         raise TaskError(f"load_into(): expected a torch.nn.Module, got {type(module).__name__}: use weights_like()")
-    from fedbucket.networks.pytorch.script_model import load_global_model
+    from fedbucket.networks.pytorch.user_task.script_model import load_global_model
 
     return load_global_model(module, content)
 
@@ -224,21 +224,21 @@ def personalize_own_copy(
 
 def describe_module(model: Any, settings: FederationSettings, loss: Any = None) -> "InitialModel":
     """Return a study's initial global model, from a module or from a function that builds one."""
-    from fedbucket.networks.pytorch.script_model import build_initial_model
+    from fedbucket.networks.pytorch.user_task.script_model import build_initial_model
 
     return build_initial_model(model, settings, loss)
 
 
 def count_classes(model: Any, loss: Any) -> int | None:
     """Return a lower bound on a known classifier's number of classes; None for any other module or builder."""
-    from fedbucket.networks.pytorch.script_model import count_script_classes
+    from fedbucket.networks.pytorch.user_task.script_model import count_script_classes
 
     return count_script_classes(model, loss)
 
 
 def list_autocast_warnings(call: str) -> list[Notice]:
     """Return a warning if the script has entered an autocast, which `call` ignores."""
-    from fedbucket.networks.pytorch.script_modes import warn_of_autocast
+    from fedbucket.networks.pytorch.user_task.script_modes import warn_of_autocast
 
     return warn_of_autocast(call)
 

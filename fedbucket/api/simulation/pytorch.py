@@ -40,7 +40,7 @@ def compare_sites(
 def choose_device(model: Any, *, is_private: bool) -> tuple[str, list[Notice]]:
     """Return the device on which a rehearsal trains a module or a builder, with a warning if that is not its own."""
     from fedbucket.networks.pytorch.devices import choose_rehearsal_device
-    from fedbucket.networks.pytorch.script_model import find_script_device
+    from fedbucket.networks.pytorch.user_task.script_model import find_script_device
 
     if not callable(model):  # `arrange_rehearsal` refuses it
         return "cpu", []
@@ -88,6 +88,6 @@ def skipping_repeated_warnings() -> AbstractContextManager[None]:
 
 def keeping_generators() -> AbstractContextManager[None]:
     """Return a context that allows gradients, suspends autocast and a default device, and restores the generators."""
-    from fedbucket.networks.pytorch.script_model import training_in_script
+    from fedbucket.networks.pytorch.user_task.script_model import training_in_script
 
     return training_in_script()

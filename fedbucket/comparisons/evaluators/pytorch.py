@@ -26,22 +26,22 @@ from fedbucket.comparisons.personalization.networks.adaptation import find_perso
 from fedbucket.comparisons.personalization.personalized import Personalized
 from fedbucket.learners.prediction.table_model import Predictor
 from fedbucket.learners.results.scores import ConstantScores, Scores
-from fedbucket.networks.pytorch.accumulation import limit_micro_batch
 from fedbucket.networks.pytorch.checks.similar_examples import warn_of_similar_examples
 from fedbucket.networks.pytorch.kind import NeuralKind
+from fedbucket.networks.pytorch.local_epochs.accumulation import limit_micro_batch
 from fedbucket.networks.pytorch.metrics.all_scores import score_constant, score_task
 from fedbucket.networks.pytorch.metrics.constant import is_language_model
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate_checked, predict_groups
 from fedbucket.networks.pytorch.metrics.omissions import collect_omissions
 from fedbucket.networks.pytorch.metrics.scoring import score_output
-from fedbucket.networks.pytorch.model_building import bind_base
-from fedbucket.networks.pytorch.pretrained_layers import is_untrained
+from fedbucket.networks.pytorch.model_weights.model_building import bind_base
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import is_untrained
+from fedbucket.networks.pytorch.model_weights.weights import load_into
 from fedbucket.networks.pytorch.privacy.batch_norm import hold_statistics
 from fedbucket.networks.pytorch.privacy.gradient_norms import measure_gradient_norms
 from fedbucket.networks.pytorch.scaling.placement import add_input_scaling
 from fedbucket.networks.pytorch.site import NeuralSite
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.weights import load_into
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.training_plan import can_add_scaling
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice

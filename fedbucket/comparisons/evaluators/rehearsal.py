@@ -19,7 +19,7 @@ from fedbucket.networks.pytorch.metrics.measures import (
     total_batches,
     warn_of_event_count,
 )
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics

@@ -11,8 +11,8 @@ from torch.utils.data import ConcatDataset, Subset
 from fedbucket.networks.pytorch.data.script_data import to_dataset
 from fedbucket.networks.pytorch.private_score.own_scores import join_scores
 from fedbucket.networks.pytorch.private_score.site_scorer import SCORED_SPLIT
-from fedbucket.networks.pytorch.script_model import make_builder
-from fedbucket.networks.pytorch.task import Task, task_of
+from fedbucket.networks.pytorch.user_task.script_model import make_builder
+from fedbucket.networks.pytorch.user_task.task import Task, task_of
 from fedbucket.protocol.errors import RequestError
 from fedbucket.wording import join_first_few, make_id
 

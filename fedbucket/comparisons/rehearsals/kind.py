@@ -15,7 +15,7 @@ from fedbucket.networks.pytorch.checks.preflight import check_task
 from fedbucket.networks.pytorch.kind import NeuralKind
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
 from fedbucket.networks.pytorch.site import NeuralSite
-from fedbucket.networks.pytorch.task import Task, task_of
+from fedbucket.networks.pytorch.user_task.task import Task, task_of
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS

@@ -14,7 +14,6 @@ from fedbucket.networks.pytorch.data.agreed_names import list_column_names, list
 from fedbucket.networks.pytorch.data.collation import Batch
 from fedbucket.networks.pytorch.data.object_graph import replace_tensors
 from fedbucket.networks.pytorch.data.structures import list_tensors
-from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.preparation.input_rules import (
     Mask,
     Spreads,
@@ -27,7 +26,8 @@ from fedbucket.networks.pytorch.preparation.isolation import leave_no_trace
 from fedbucket.networks.pytorch.preparation.label_rules import judge_labels
 from fedbucket.networks.pytorch.preparation.predictions import Form, PredictionReader, Predictions
 from fedbucket.networks.pytorch.preparation.sampling import is_narrow_table, join_tables, map_sample, tabulate
-from fedbucket.networks.pytorch.task import Task, task_of
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task, task_of
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.scales import LIMIT
 from fedbucket.wording import join_first_few

@@ -21,7 +21,7 @@ from fedbucket.protocol.settings import Table
 if TYPE_CHECKING:
     from torch.nn import Module
 
-    from fedbucket.networks.pytorch.task import Task
+    from fedbucket.networks.pytorch.user_task.task import Task
 
 
 class NeuralKind(TaskKind):
@@ -51,7 +51,7 @@ class NeuralKind(TaskKind):
 
         The module is reused between calls, unless its frozen weights are so large that training needs the memory.
         """
-        from fedbucket.networks.pytorch.task import has_large_base
+        from fedbucket.networks.pytorch.user_task.task import has_large_base
 
         if self._evaluation_module is not None:
             return self._evaluation_module
@@ -64,7 +64,7 @@ class NeuralKind(TaskKind):
         if self.task is None:
             return super().initial_model(init)
         try:
-            from fedbucket.networks.pytorch.first_model import first_model_of
+            from fedbucket.networks.pytorch.model_weights.first_model import first_model_of
         except ModuleNotFoundError as error:
             missing = f"{error.name} is missing: {shell.pip_install('client')}, or start from weights with --init"
             raise SettingsError(str(self.task), [missing]) from error
@@ -77,9 +77,9 @@ class NeuralKind(TaskKind):
     @classmethod
     def load_with_task(cls, weights: bytes, task: TaskCode, table: Table | None) -> Any:
         """Return the task's module with the weights of a file, in evaluation mode."""
-        from fedbucket.networks.pytorch.generators import keep_generators
-        from fedbucket.networks.pytorch.script_modes import suspend_script_modes
-        from fedbucket.networks.pytorch.weights import load_into
+        from fedbucket.networks.pytorch.model_weights.weights import load_into
+        from fedbucket.networks.pytorch.user_task.generators import keep_generators
+        from fedbucket.networks.pytorch.user_task.script_modes import suspend_script_modes
 
         if not isinstance(task, Path):
             task = {"data": lambda *_: None, **task}  # loading needs only the function "model"
@@ -108,8 +108,8 @@ class NeuralKind(TaskKind):
 
 def _open_task(task: TaskCode, table: Table | None, version: str, approved_sha256: str | None = None) -> "Task":
     """Load a task from a file, checked against `approved_sha256`, or from functions, identified by `version`."""
-    from fedbucket.networks.pytorch.module_copies import UnsharedBuilder
-    from fedbucket.networks.pytorch.task import load_task, task_of
+    from fedbucket.networks.pytorch.user_task.module_copies import UnsharedBuilder
+    from fedbucket.networks.pytorch.user_task.task import load_task, task_of
 
     if isinstance(task, Path):
         return load_task(task, table, approved_sha256)

@@ -14,7 +14,7 @@ from torch.optim.adam import adam
 from torch.optim.adamw import adamw
 from torch.optim.sgd import sgd
 
-from fedbucket.networks.pytorch.master_weights import MasterWeights
+from fedbucket.networks.pytorch.model_weights.master_weights import MasterWeights
 from fedbucket.protocol.settings.train import OptimizerName
 
 SharedAxes = Mapping[int, tuple[int, ...]]  # by the parameter's index

@@ -11,16 +11,16 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.privacy.secret_slots import count_slots, random_slots
 from fedbucket.learners.results.scores import GROUPED_METRICS, PIXEL_ACCURACY
-from fedbucket.networks.pytorch.held_generators import find_generators, list_task_functions, reseed_secretly
 from fedbucket.networks.pytorch.metrics.all_scores import add_mask_loss
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate, predict_groups
 from fedbucket.networks.pytorch.metrics.masks import predicts_masks
 from fedbucket.networks.pytorch.metrics.omissions import collect_omissions
 from fedbucket.networks.pytorch.metrics.shape_groups import measure_groups
-from fedbucket.networks.pytorch.model_building import GlobalModels
+from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
 from fedbucket.networks.pytorch.privacy.secret_seeds import seed_secretly
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.held_generators import find_generators, list_task_functions, reseed_secretly
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.code import drop_undefined_metrics, excuse_failed_metrics, require_usable_metrics
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import MAX_METRICS, Metrics

@@ -19,10 +19,10 @@ from fedbucket.networks.pytorch.checks.preflight import check_lost_state
 from fedbucket.networks.pytorch.checks.round_time import RoundTimer
 from fedbucket.networks.pytorch.checks.row_independence import POSITIONAL_SPLIT, find_dependence
 from fedbucket.networks.pytorch.kind import NeuralKind
-from fedbucket.networks.pytorch.local_training import LocalTraining
 from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
 from fedbucket.networks.pytorch.privacy.methods import sums_clipped_gradients
-from fedbucket.networks.pytorch.task import Task, take_first
+from fedbucket.networks.pytorch.site_round import LocalTraining
+from fedbucket.networks.pytorch.user_task.task import Task, take_first
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table

@@ -39,7 +39,7 @@ from fedbucket.client.privacy.audit import audit
 from fedbucket.client.privacy.mechanisms import Mechanism, mechanism_of
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
-from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of, list_floating
 from fedbucket.networks.pytorch.privacy.audit_probes import (
     Probe,
     list_hostile_levels,
@@ -50,8 +50,8 @@ from fedbucket.networks.pytorch.privacy.audit_probes import (
     stateful_probes,
     with_input_layers,
 )
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.weights import arrays_of, list_floating
+from fedbucket.networks.pytorch.site_round import LocalTraining
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol import keys
 from fedbucket.protocol.clipping import (
     HISTOGRAM,

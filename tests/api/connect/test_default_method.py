@@ -7,8 +7,8 @@ from torch import nn
 from torch.nn import functional
 
 import fedbucket
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.errors import PrivacyError, SettingsError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_federation

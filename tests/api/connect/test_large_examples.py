@@ -14,7 +14,7 @@ from fedbucket.networks.pytorch.per_example.general_path import GeneralPath
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser
 from fedbucket.networks.pytorch.per_example.slots import fill_slots
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.errors import FedbucketError, UnsupportedModel
 from tests.support.federations.connected import Federation, poll
 from tests.support.federations.one_site import PrivateSite

@@ -10,8 +10,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.networks.pytorch.target_scale import OutputScale, adapt_output_layer
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.local_epochs.target_scale import OutputScale, adapt_output_layer
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.networks.tasks.local_rates import chooses_local_rates
 from fedbucket.protocol.errors import ConsentRefused, SettingsError, TaskError
 from fedbucket.protocol.settings import read_federation

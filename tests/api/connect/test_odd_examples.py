@@ -8,9 +8,9 @@ from torch import nn
 import fedbucket
 from fedbucket.client.privacy.secret_slots import count_slots, random_slots
 from fedbucket.networks.pytorch.checks.site_checks import check_site
-from fedbucket.networks.pytorch.local_training import LocalTraining
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.site_round import LocalTraining
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from tests.support.federations.connected import Federation, poll
 from tests.support.federations.one_site import PrivateSite

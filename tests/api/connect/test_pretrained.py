@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import fedbucket
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.networks.tasks.pretrained import find_pretrained
 from fedbucket.networks.tasks.tensor_roles import count_noised_weights
 from fedbucket.protocol.errors import SettingsError

@@ -12,9 +12,9 @@ from torch.utils.data import TensorDataset
 
 import fedbucket
 from fedbucket import Standardize
-from fedbucket.networks.pytorch.exact_scales import fit_exact_scales
-from fedbucket.networks.pytorch.script_model import to_dataset
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.scaling.exact_scales import fit_exact_scales
+from fedbucket.networks.pytorch.user_task.script_model import to_dataset
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.weights import layout

@@ -11,7 +11,7 @@ from fedbucket.aggregator.diagnostics.inspection import verify
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol import keys
 from fedbucket.protocol.masking.numbers import fixed_point_of, masked_bound
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail

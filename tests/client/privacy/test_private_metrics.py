@@ -20,7 +20,7 @@ from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.secret_slots import random_slots
 from fedbucket.client.update import Learned
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.errors import ConsentRefused, SettingsError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout

@@ -9,8 +9,8 @@ import torch
 from torch.utils.data import TensorDataset
 
 from fedbucket.comparisons.baselines.networks.convergence import train_to_convergence
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.modules import module_file
 from tests.support.neural.task_file import task

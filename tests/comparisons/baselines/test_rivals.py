@@ -14,7 +14,7 @@ from fedbucket.comparisons.baselines.networks.folds import choose_folds
 from fedbucket.comparisons.baselines.networks.rival_steps import Descent, RivalModel, RivalSetup
 from fedbucket.comparisons.baselines.networks.rivals import train_rival
 from fedbucket.comparisons.baselines.networks.work import Allowance, estimate_cost
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import TrainSettings
 from fedbucket.protocol.weights import layout

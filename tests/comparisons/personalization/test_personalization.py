@@ -10,8 +10,8 @@ from fedbucket.comparisons.cross_validation import split_folds
 from fedbucket.comparisons.personalization.networks.adaptation import personalize_module
 from fedbucket.comparisons.personalization.personalized import UNCHANGED
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate
-from fedbucket.networks.pytorch.task import task_of
-from fedbucket.networks.pytorch.weights import arrays_of
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.errors import TooFewRows
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.weights import layout

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 from fedbucket.comparisons.personalization.networks.adaptation import adapt_module
 from fedbucket.comparisons.personalization.networks.recalibration import recalibrate
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 
 
 @pytest.fixture(autouse=True)

@@ -50,7 +50,7 @@ def test_a_client_that_finds_nothing_to_do_never_loads_torch(tmp_path: Path):
 
 def test_client_reloads_a_fixed_task(tmp_path: Path):
     from fedbucket.aggregator.rounds import start
-    from fedbucket.networks.pytorch.first_model import initial_model
+    from fedbucket.networks.pytorch.model_weights.first_model import initial_model
     from fedbucket.protocol import keys
     from fedbucket.protocol.stores import exists, open_store
     from tests.support.neural.task_file import task

@@ -18,8 +18,8 @@ from fedbucket.aggregator.rounds import Parent
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.update import update_file
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.site_round import LocalTraining
 from fedbucket.protocol import keys
 from fedbucket.protocol.stores import exists, open_store
 from tests.deployment.runtime.invocation import PAUSED

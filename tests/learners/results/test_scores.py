@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.results.scores import Scores, average, gains, has_known_direction, is_error
 from fedbucket.networks.pytorch.metrics.all_scores import score_constant
 from fedbucket.networks.pytorch.metrics.scoring import score
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from tests.support.neural.task_file import task
 
 AUC = """

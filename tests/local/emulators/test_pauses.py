@@ -14,7 +14,7 @@ from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.deployment.cloud.packaging import package
 from fedbucket.local.emulators.stores.buckets import make_bucket
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol import keys
 from fedbucket.protocol.stores import exists, open_store
 from tests.support.neural.task_file import task, write_data

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.networks.pytorch.accumulation import accumulate_gradient, limit_micro_batch
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.local_epochs.accumulation import accumulate_gradient, limit_micro_batch
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.tasks import make_task, separable, study, train_rounds

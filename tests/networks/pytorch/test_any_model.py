@@ -14,14 +14,14 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
 
 from fedbucket.networks.pytorch.checks.round_time import RoundTimer
-from fedbucket.networks.pytorch.first_model import initial_model
 from fedbucket.networks.pytorch.metrics.all_scores import score_constant
 from fedbucket.networks.pytorch.metrics.scoring import score
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.weights import load_into
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
 from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
-from fedbucket.networks.pytorch.weights import load_into
 from fedbucket.protocol.errors import TaskError
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer
 from tests.support.settings import client_settings

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fedbucket.networks.pytorch.data.structures import call_model
-from fedbucket.networks.pytorch.module_copies import copy_module
+from fedbucket.networks.pytorch.user_task.module_copies import copy_module
 from fedbucket.protocol.errors import UnsupportedModel
 from tests.support.neural.script_site import FEDAVG, PRIVATE, ScriptSite, build_network, draw_classes
 from tests.support.seeded import seed_noise

@@ -9,8 +9,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.training import EpochPlan, fit
+from fedbucket.networks.pytorch.local_epochs.gradient_descent import EpochPlan, fit
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol.moment_weights import locate_tensors
 from fedbucket.protocol.settings import TrainSettings, read_federation
 from fedbucket.protocol.weights import layout
@@ -77,7 +77,8 @@ def test_a_small_site_takes_its_planned_steps_at_its_rate():
 def test_missing_and_dropped_rows_do_not_shorten_the_plan(monkeypatch, rows):
     taken = []
     monkeypatch.setattr(
-        "fedbucket.networks.pytorch.training.LocalOptimizer.step", lambda _, rate_share: taken.append(1)
+        "fedbucket.networks.pytorch.local_epochs.gradient_descent.LocalOptimizer.step",
+        lambda _, rate_share: taken.append(1),
     )
     train_round(build_normalised, draw(rows), study())
     assert len(taken) == 10

@@ -6,8 +6,8 @@ import torch
 from torch import nn
 
 import fedbucket
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.fixed_statistics import plan_statistics, replace_statistics
+from fedbucket.networks.pytorch.local_epochs.fixed_statistics import plan_statistics, replace_statistics
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol.weights import layout
 from tests.support.neural.checkpoints import Saves
 from tests.support.neural.fine_tuning import (

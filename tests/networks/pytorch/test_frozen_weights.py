@@ -12,9 +12,9 @@ import torch
 
 import fedbucket
 from fedbucket.aggregator.rounds import start
-from fedbucket.networks.pytorch import frozen_weights
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.snapshots import tensors_of
+from fedbucket.networks.pytorch.model_weights import frozen_weights
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.snapshots import tensors_of
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.public import BASE
 from fedbucket.protocol.weights import layout

@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from fedbucket.local.run import run_federation
-from fedbucket.networks.pytorch import frozen_weights, tensor_digests
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.tensor_digests import checksum_of, digest_of, has_values
-from fedbucket.networks.pytorch.weights import arrays_of
+from fedbucket.networks.pytorch.model_weights import frozen_weights, tensor_digests
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.tensor_digests import checksum_of, digest_of, has_values
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create import new_federation

@@ -22,8 +22,8 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.data import data_source
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.site_round import LocalTraining
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout

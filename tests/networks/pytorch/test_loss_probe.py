@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from fedbucket.networks.pytorch.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
 
 
 def converting(output, labels):

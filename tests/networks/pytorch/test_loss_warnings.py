@@ -8,8 +8,8 @@ from torch import nn
 from torch.nn import functional
 
 import fedbucket
-from fedbucket.networks.pytorch import repeated_warnings
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task import repeated_warnings
+from fedbucket.networks.pytorch.user_task.task import task_of
 
 INPUTS = torch.randn(90, 5, generator=torch.Generator().manual_seed(0))
 TARGETS = INPUTS.sum(dim=1)

@@ -12,7 +12,7 @@ from fedbucket.comparisons.baselines.networks.rivals import train_rival
 from fedbucket.comparisons.baselines.networks.work import Allowance
 from fedbucket.networks.pytorch.metrics.calibration import ClassCounts, is_clearly_off, warn_of_class_counts
 from fedbucket.networks.pytorch.metrics.held_out import measure_held_out
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.weights import layout
 

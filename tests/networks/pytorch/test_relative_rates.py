@@ -7,8 +7,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.relative_rates import choose_relative_rates, find_normalised_weights
+from fedbucket.networks.pytorch.local_epochs.relative_rates import choose_relative_rates, find_normalised_weights
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.networks.tasks.local_rates import choose_relative_rate
 from fedbucket.protocol.tuning_record import TensorRates, read_tensor_rates
 from fedbucket.protocol.weights import layout

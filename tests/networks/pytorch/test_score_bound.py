@@ -15,10 +15,10 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.score_sum import sum_scores
 from fedbucket.networks.pytorch.checks.row_independence import has_dependent_held_out_rows
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.model_building import GlobalModels
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels
 from fedbucket.networks.pytorch.private_score.site_scorer import SiteScorer
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.networks.tasks.score_vectors import FAILED_WEIGHT, decode_risks, weigh_scores
 from fedbucket.protocol.clipping import STATISTICS
 from fedbucket.protocol.errors import InvalidDocument, UnsupportedModel

@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 import fedbucket
+from fedbucket.networks.pytorch.model_weights.snapshots import resume, snapshot, tensors_of
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of, keep_values
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer
-from fedbucket.networks.pytorch.snapshots import resume, snapshot, tensors_of
-from fedbucket.networks.pytorch.weights import arrays_of, keep_values
 from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import EXAMPLES, Federation
 from tests.support.neural.clipped import PausesOnce

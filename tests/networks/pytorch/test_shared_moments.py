@@ -8,9 +8,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedbucket
+from fedbucket.networks.pytorch.local_epochs.shared_moments import choose_shared
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer
-from fedbucket.networks.pytorch.shared_moments import choose_shared
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from tests.support.federations.connected import EXAMPLES, Federation
 
 FEDAVG = {"epsilon": None, "local_epochs": 1}

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol.tuning_record import read_tensor_rates
 from fedbucket.protocol.weights import layout
 from tests.support.neural.tasks import assignment, make_task, trainer

@@ -11,9 +11,9 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from fedbucket.networks.pytorch.local_epochs.gradient_descent import fit
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate
-from fedbucket.networks.pytorch.task import load_task
-from fedbucket.networks.pytorch.training import fit
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import TASK, task, write_data, write_task

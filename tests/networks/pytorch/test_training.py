@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 from torch.nn import BatchNorm1d, Dropout, Linear, Module, Sequential
 from torch.utils.data import TensorDataset
 
+from fedbucket.networks.pytorch.local_epochs.gradient_descent import fit
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate
 from fedbucket.networks.pytorch.privacy.secret_seeds import seed_secretly
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.training import fit
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import task

@@ -6,7 +6,7 @@ import safetensors.torch
 import torch
 from torch.nn import BatchNorm1d, Linear, Module, Sequential
 
-from fedbucket.networks.pytorch.weights import arrays_of, list_floating, load_into
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of, list_floating, load_into
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.weights import layout
 from tests.support.neural.modules import module_file

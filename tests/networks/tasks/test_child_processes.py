@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fedbucket.networks.arrays.task import load_array_task
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.task_files import read_task_files
 from tests.support.federations.connected import run_successfully
 from tests.support.patience import WAIT_TIMEOUT
@@ -91,7 +91,7 @@ def data(source, split):
 """
 CALL_DATA = """
 from pathlib import Path
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 load_task(Path("task.py")).data("", "train")
 """
 # This task starts no worker, which would be slow for each example. It records each call whose workers would fail.

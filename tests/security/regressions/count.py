@@ -9,7 +9,7 @@ from torch.utils.data import TensorDataset
 
 from fedbucket.client.privacy.secret_slots import Slots
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from tests.security.regressions.neighbours import compare_neighbours
 
 TASK = Task(Path("task.py"), SimpleNamespace())  # type: ignore[arg-type]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import FederationSettings, NoPrivacy
 from fedbucket.protocol.stores import exists, open_store

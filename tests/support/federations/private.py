@@ -20,8 +20,8 @@ from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.privacy.accounting import GaussianRelease
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.site_round import LocalTraining
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import FederationSettings, NoPrivacy
 from fedbucket.protocol.weights import layout

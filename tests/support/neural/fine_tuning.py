@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from tests.support.neural.tasks import assignment, make_task, trainer
 from tests.support.settings import federation_settings
 

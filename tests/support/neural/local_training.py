@@ -5,7 +5,7 @@ from typing import Any
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.site_round import LocalTraining
 from fedbucket.protocol.settings import FederationSettings
 from tests.support.settings import client_settings
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from torch.nn import Module
 
-from fedbucket.networks.pytorch.weights import arrays_of
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of
 from fedbucket.protocol.weights import layout
 
 

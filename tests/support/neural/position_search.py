@@ -20,7 +20,7 @@ from torch.utils.data import TensorDataset
 
 from fedbucket.client.privacy.secret_slots import Slots, count_slots, random_slots
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from tests.support.neural.cancelling import draw_cancelling_case, without_allowance
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, slots_without_row, use_float32_sums
 from tests.support.neural.position_models import BODIES

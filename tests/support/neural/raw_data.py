@@ -5,7 +5,7 @@ import math
 import torch
 from torch import nn
 
-from fedbucket.networks.pytorch.script_model import build_initial_model
+from fedbucket.networks.pytorch.user_task.script_model import build_initial_model
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create.external import ExternalRequest, draft_settings
 

@@ -5,7 +5,7 @@ from textwrap import dedent
 
 import numpy as np
 
-from fedbucket.networks.pytorch.task import Task, load_task
+from fedbucket.networks.pytorch.user_task.task import Task, load_task
 
 TASK = """
 import numpy as np

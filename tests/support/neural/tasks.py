@@ -8,11 +8,11 @@ import torch
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.local_training import LocalTraining
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate
-from fedbucket.networks.pytorch.task import task_of
-from fedbucket.networks.pytorch.weights import load_into
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.weights import load_into
+from fedbucket.networks.pytorch.site_round import LocalTraining
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.weights import layout
 from tests.support.settings import client_settings, federation_settings
 

@@ -10,7 +10,7 @@ import pytest
 
 import fedbucket
 from fedbucket.learners.built_in import task_file
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Table, read_federation, validate
 from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts

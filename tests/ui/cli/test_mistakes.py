@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 import fedbucket
 from emulation import azure_emulator
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main

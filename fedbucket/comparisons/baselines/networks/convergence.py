@@ -9,12 +9,12 @@ from torch.utils.data import ConcatDataset, Dataset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.comparisons.baselines.networks.rival_steps import build_initial_module
-from fedbucket.networks.pytorch.exact_scales import fit_exact_scales
-from fedbucket.networks.pytorch.frozen_weights import list_frozen
-from fedbucket.networks.pytorch.loss_state import restores_loss
+from fedbucket.networks.pytorch.local_epochs.gradient_descent import fit
+from fedbucket.networks.pytorch.model_weights.frozen_weights import list_frozen
 from fedbucket.networks.pytorch.privacy.derived_buffers import refresh_buffers
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.training import fit
+from fedbucket.networks.pytorch.scaling.exact_scales import fit_exact_scales
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.protocol.errors import TrainingPaused
 from fedbucket.protocol.settings import DpSgdPrivacy, FedAdaptive, FederationSettings, TrainSettings

@@ -11,7 +11,7 @@ from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.collation import load_row, nested_tensors_of_task
 from fedbucket.networks.pytorch.data.structures import list_tensors
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 
 _PARTS = 5
 _CROSS_VALIDATION_PARTS = 3

@@ -12,21 +12,21 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.comparisons.baselines.networks.work import estimate_cost
-from fedbucket.networks.pytorch.accumulation import accumulate_gradient, densify_gradients, use_precision
 from fedbucket.networks.pytorch.data.collation import Batch, collate_examples, compute_loss, nested_tensors_of_task
 from fedbucket.networks.pytorch.data.structures import map_tensors
-from fedbucket.networks.pytorch.exact_scales import fit_exact_scales
-from fedbucket.networks.pytorch.frozen_weights import list_frozen
+from fedbucket.networks.pytorch.local_epochs.accumulation import accumulate_gradient, densify_gradients, use_precision
+from fedbucket.networks.pytorch.local_epochs.target_scale import adapt_output_layer
+from fedbucket.networks.pytorch.model_weights.frozen_weights import list_frozen
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import list_pretrained, shrink_fresh_embeddings
+from fedbucket.networks.pytorch.model_weights.tensor_digests import has_values
+from fedbucket.networks.pytorch.model_weights.weights import views_of
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
-from fedbucket.networks.pytorch.pretrained_layers import list_pretrained, shrink_fresh_embeddings
 from fedbucket.networks.pytorch.privacy.derived_buffers import refresh_buffers
+from fedbucket.networks.pytorch.scaling.exact_scales import fit_exact_scales
 from fedbucket.networks.pytorch.scaling.layers import apply_recorded_scaling
-from fedbucket.networks.pytorch.target_scale import adapt_output_layer
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.tensor_digests import has_values
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm
-from fedbucket.networks.pytorch.weights import views_of
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.networks.tasks.pretrained import choose_pretrained_rate
 from fedbucket.protocol.added_scaling import drop_idle_layers, list_optional_layers

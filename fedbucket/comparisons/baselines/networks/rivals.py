@@ -19,9 +19,9 @@ from torch.utils.data import Dataset
 from fedbucket.comparisons.baselines.networks.folds import Fold, are_classes, choose_folds, read_targets
 from fedbucket.comparisons.baselines.networks.rival_steps import USUAL_RATE, Descent, RivalModel, RivalSetup
 from fedbucket.comparisons.baselines.networks.work import Allowance
-from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.privacy.derived_buffers import refresh_buffers
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 _LARGE_MODEL = 100_000  # weights; such a model starts at a lower rate, and is not cross-validated

@@ -18,7 +18,7 @@ from torch.utils.data import Dataset
 from fedbucket.client.checkpoints import Checkpoint, Checkpointer
 from fedbucket.networks.pytorch.data.collation import collate_examples, nested_tensors_of_task
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors, to_device
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TrainingPaused
 from fedbucket.protocol.settings import FederationSettings
 

@@ -22,10 +22,10 @@ from fedbucket.comparisons.personalization.networks.fine_tuning import fine_tune
 from fedbucket.comparisons.personalization.networks.recalibration import recalibrate
 from fedbucket.comparisons.personalization.personalized import UNCHANGED, Personalized
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.measures import compute_measures, total_batches
-from fedbucket.networks.pytorch.task import Task, seed_torch
-from fedbucket.networks.pytorch.weights import arrays_of, load_into
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of, load_into
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task, seed_torch
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table, TrainSettings

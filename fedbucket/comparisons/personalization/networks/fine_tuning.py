@@ -18,10 +18,10 @@ from fedbucket.comparisons.baselines.networks.folds import Fold
 from fedbucket.comparisons.baselines.networks.rival_steps import AdamModel, Descent, RivalSetup, State
 from fedbucket.comparisons.baselines.networks.rivals import is_large_model
 from fedbucket.comparisons.personalization.networks.validation_error import FoldValidation
+from fedbucket.networks.pytorch.local_epochs.target_scale import find_output_layer
 from fedbucket.networks.pytorch.privacy.derived_buffers import refresh_buffers
-from fedbucket.networks.pytorch.target_scale import find_output_layer
-from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm, is_instance_norm
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import OutOfTime, TaskError
 
 _FIRST_RATE = 0.03

@@ -14,13 +14,13 @@ from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.collation import Batch
 from fedbucket.networks.pytorch.data.structures import call_model, to_device
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.loss_probe import LossProbe
+from fedbucket.networks.pytorch.local_epochs.target_scale import OutputLayer, find_output_layer
 from fedbucket.networks.pytorch.metrics.constant import minimise
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.risks import find_scores, with_scores
-from fedbucket.networks.pytorch.target_scale import OutputLayer, find_output_layer
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 _MAX_OUTPUTS = 2**20  # numbers that are kept in memory

@@ -9,15 +9,15 @@ from torch.nn import Module
 from torch.utils.data import Subset
 
 from fedbucket.comparisons.personalization.networks.adaptation import OUT_OF_TIME, adapt_module
+from fedbucket.networks.pytorch.checks.faulty_examples import find_faulty_examples, warn_of_faulty_examples
 from fedbucket.networks.pytorch.checks.similar_examples import warn_of_similar_examples
 from fedbucket.networks.pytorch.data.script_data import to_dataset
-from fedbucket.networks.pytorch.faulty_examples import find_faulty_examples, warn_of_faulty_examples
 from fedbucket.networks.pytorch.metrics.evaluation import mean_loss
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
 from fedbucket.networks.pytorch.metrics.held_out import require_suitable_loss
-from fedbucket.networks.pytorch.module_copies import copy_module
-from fedbucket.networks.pytorch.script_model import build_task, training_in_script
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.module_copies import copy_module
+from fedbucket.networks.pytorch.user_task.script_model import build_task, training_in_script
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 

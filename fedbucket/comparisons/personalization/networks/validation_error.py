@@ -15,11 +15,11 @@ from torch.nn import Module, functional
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.comparisons.baselines.networks.folds import Fold
+from fedbucket.networks.pytorch.checks.faulty_examples import NOT_FINITE, require_valid_batch
 from fedbucket.networks.pytorch.data.structures import to_device
-from fedbucket.networks.pytorch.faulty_examples import NOT_FINITE, require_valid_batch
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.risks import find_scores
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import OutOfTime, TaskError
 
 _CAPPED_QUANTILE = 0.99

@@ -17,9 +17,9 @@ from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.layouts import list_layouts
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors, map_tensors, select_rows
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.loss_state import restores_loss
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import UnsupportedModel
 
 _ROWS = 5

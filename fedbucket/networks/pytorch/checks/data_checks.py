@@ -18,8 +18,8 @@ from torch.utils.data import Dataset, Subset
 
 from fedbucket.networks.pytorch.data.collation import load_batches, tensors_of_task
 from fedbucket.networks.pytorch.data.structures import call_model, to_device
-from fedbucket.networks.pytorch.loss_state import restores_loss
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 _TRIAL_ROWS = 8

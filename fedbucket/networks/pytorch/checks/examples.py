@@ -14,7 +14,7 @@ from fedbucket.networks.pytorch.checks.input_checks import fills_gaps
 from fedbucket.networks.pytorch.checks.row_independence import check_row_independence
 from fedbucket.networks.pytorch.data.batches import in_memory
 from fedbucket.networks.pytorch.data.collation import tensors_of_task
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientEntry, FederationSettings
 

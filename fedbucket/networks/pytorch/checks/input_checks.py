@@ -18,12 +18,10 @@ from fedbucket.client.privacy.bounded_step import INPUTS
 from fedbucket.networks.pytorch.data.batches import NestedTensorDataset
 from fedbucket.networks.pytorch.data.collation import load_row
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors, to_device, ungroup_rows
-from fedbucket.networks.pytorch.exact_scales import fit_exact_scales
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.loss_state import restores_loss
-from fedbucket.networks.pytorch.model_building import build_global_model, build_trial_model
+from fedbucket.networks.pytorch.model_weights.model_building import build_global_model, build_trial_model
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import is_untrained
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row
-from fedbucket.networks.pytorch.pretrained_layers import is_untrained
+from fedbucket.networks.pytorch.scaling.exact_scales import fit_exact_scales
 from fedbucket.networks.pytorch.scaling.observation import Recorded, record_columns
 from fedbucket.networks.pytorch.scaling.placement import add_scaling
 from fedbucket.networks.pytorch.standardize import (
@@ -31,7 +29,9 @@ from fedbucket.networks.pytorch.standardize import (
     Standardize,
     find_standardize,
 )
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.input_scale import (
     LARGE_INPUTS,
     has_large_inputs,

@@ -14,13 +14,13 @@ from torch import Tensor
 from torch.nn import Module, Parameter, functional
 from torch.overrides import TorchFunctionMode
 
-from fedbucket.networks.pytorch.autograd_graph import list_graph_nodes
 from fedbucket.networks.pytorch.data.classes import align_classes
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors, map_tensors
-from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.metrics.risks import find_scores, with_scores
+from fedbucket.networks.pytorch.model_weights.autograd_graph import list_graph_nodes
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.self_tuning import (

@@ -5,7 +5,7 @@ from math import isfinite
 from torch import Tensor
 from torch.nn import Module
 
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 

@@ -54,10 +54,10 @@ from fedbucket.networks.pytorch.data.layouts import MAX_REFUSED_LAYOUTS, list_la
 from fedbucket.networks.pytorch.data.object_graph import has_only_tensors
 from fedbucket.networks.pytorch.data.structures import describe_layout, list_tensors, ungroup_rows
 from fedbucket.networks.pytorch.devices import has_float64
-from fedbucket.networks.pytorch.frozen_weights import list_frozen, watch_frozen
-from fedbucket.networks.pytorch.keras_models import list_keras_notes
-from fedbucket.networks.pytorch.loss_state import restores_loss
-from fedbucket.networks.pytorch.model_building import build_trial_model
+from fedbucket.networks.pytorch.model_weights.frozen_weights import list_frozen, watch_frozen
+from fedbucket.networks.pytorch.model_weights.model_building import build_trial_model
+from fedbucket.networks.pytorch.model_weights.tensor_digests import digest
+from fedbucket.networks.pytorch.model_weights.weights import list_floating
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row, Unloadable
 from fedbucket.networks.pytorch.per_example.non_raising import INVALID_VALUES
 from fedbucket.networks.pytorch.per_example.path_choice import PathChooser, has_no_inputs
@@ -65,9 +65,9 @@ from fedbucket.networks.pytorch.per_example.row_sums import RowSums, bind_rows
 from fedbucket.networks.pytorch.per_example.synthetic_rows import vary_synthetic_rows
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
 from fedbucket.networks.pytorch.privacy.private_examples import private_rows
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.tensor_digests import digest
-from fedbucket.networks.pytorch.weights import list_floating
+from fedbucket.networks.pytorch.user_task.keras_models import list_keras_notes
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import ClientSettings, FederationSettings

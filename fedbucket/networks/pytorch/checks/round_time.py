@@ -20,16 +20,16 @@ from fedbucket.client.preflight import RoundTime
 from fedbucket.client.privacy.lattice import release
 from fedbucket.client.privacy.noise import system_normals
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT, count_slots
-from fedbucket.networks.pytorch.accumulation import limit_micro_batch
-from fedbucket.networks.pytorch.frozen_weights import list_frozen
-from fedbucket.networks.pytorch.model_building import build_trial_model
+from fedbucket.networks.pytorch.local_epochs.accumulation import limit_micro_batch
+from fedbucket.networks.pytorch.local_epochs.gradient_descent import EpochPlan, fit
+from fedbucket.networks.pytorch.model_weights.frozen_weights import list_frozen
+from fedbucket.networks.pytorch.model_weights.model_building import build_trial_model
+from fedbucket.networks.pytorch.model_weights.tensor_digests import digest_of
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
 from fedbucket.networks.pytorch.per_example.row_sums import bind_rows
 from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.tensor_digests import digest_of
-from fedbucket.networks.pytorch.training import EpochPlan, fit
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.few_steps import expect_min_steps
 from fedbucket.networks.tasks.site_steps import count_own_steps, plan_site_steps
 from fedbucket.protocol.moment_weights import allows_moment_weights

@@ -19,7 +19,7 @@ from fedbucket.files import private_scratch
 from fedbucket.networks.pytorch.checks.extracts import EXTRACT_ROWS, Extract, open_extract, open_table_extract
 from fedbucket.networks.pytorch.data.collation import collate_examples, tensors_of_task
 from fedbucket.networks.pytorch.data.structures import list_tensors
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.protocol.notices import Notice
 from fedbucket.tables.formats.sources import scratch_of

@@ -16,7 +16,7 @@ from torch.utils.data import Dataset, Subset
 from fedbucket.networks.pytorch.data.classes import LABELS
 from fedbucket.networks.pytorch.data.hugging_face import select_model_columns
 from fedbucket.networks.pytorch.data.structures import list_leaves
-from fedbucket.networks.pytorch.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
 from fedbucket.protocol.notices import Notice
 from fedbucket.wording import series
 

@@ -17,13 +17,13 @@ from fedbucket.networks.pytorch.checks.data_checks import describe_common_mismat
 from fedbucket.networks.pytorch.checks.examples import NoExamples, list_data_warnings, require_stable_split
 from fedbucket.networks.pytorch.checks.model_checks import check_declared_rows
 from fedbucket.networks.pytorch.checks.preflight import check_order, check_own_training, check_rows, check_task
-from fedbucket.networks.pytorch.frozen_weights import list_frozen
+from fedbucket.networks.pytorch.model_weights.frozen_weights import list_frozen
+from fedbucket.networks.pytorch.model_weights.tensor_digests import digest_of
 from fedbucket.networks.pytorch.peft.peft_export import warn_of_failing_export
 from fedbucket.networks.pytorch.peft.peft_models import has_adapter
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
 from fedbucket.networks.pytorch.privacy.methods import check_model_for_privacy
-from fedbucket.networks.pytorch.task import Task, take_first
-from fedbucket.networks.pytorch.tensor_digests import digest_of
+from fedbucket.networks.pytorch.user_task.task import Task, take_first
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 

@@ -18,11 +18,11 @@ from torch.nn import Module
 from fedbucket.networks.pytorch.checks.library_code import is_library_code
 from fedbucket.networks.pytorch.data.structures import call_model, to_device
 from fedbucket.networks.pytorch.devices import disable_tf32
-from fedbucket.networks.pytorch.generators import keep_generators
+from fedbucket.networks.pytorch.model_weights.tensor_digests import checksum_of
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row
 from fedbucket.networks.pytorch.privacy.batch_norm import lacks_statistics
 from fedbucket.networks.pytorch.privacy.derived_buffers import list_derived_buffers
-from fedbucket.networks.pytorch.tensor_digests import checksum_of
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
 from fedbucket.protocol.visible import escape_invisible
 
 DEPENDS_ON_ORDER = (

@@ -17,11 +17,11 @@ from torch.utils.data import Dataset
 from fedbucket.networks.pytorch.checks.library_code import is_library_code
 from fedbucket.networks.pytorch.checks.state_checks import sketch_gradients, sketches_differ
 from fedbucket.networks.pytorch.data.layouts import rank_layouts
-from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.per_example.general_path import Row
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser
 from fedbucket.networks.pytorch.per_example.synthetic_rows import vary_synthetic_rows
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import UnsupportedModel
 
 _FIRST_PROBED_ROUNDS = 3

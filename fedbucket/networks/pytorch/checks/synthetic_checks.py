@@ -15,10 +15,10 @@ from torch.nn import Module
 
 from fedbucket.networks.pytorch.data.collation import Batch
 from fedbucket.networks.pytorch.data.structures import call_model, count_rows, list_tensors, map_tensors, select_rows
-from fedbucket.networks.pytorch.frozen_weights import watch_frozen
 from fedbucket.networks.pytorch.metrics.risks import find_scores, with_scores
+from fedbucket.networks.pytorch.model_weights.frozen_weights import watch_frozen
 from fedbucket.networks.pytorch.per_example.micro_batch import is_large_output
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
 TRIAL_ROWS = 8  # the size of a synthetic batch

@@ -22,11 +22,11 @@ from torch.overrides import TorchFunctionMode
 
 from fedbucket.networks.pytorch.data.collation import collate_examples
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors, map_tensors, to_device
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.loss_probe import takes_class_labels
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.loss_probe import takes_class_labels
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 Parts = frozenset[int]

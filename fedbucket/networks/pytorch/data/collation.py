@@ -27,7 +27,7 @@ from fedbucket.networks.pytorch.data.structures import (
     list_tensors,
     to_device,
 )
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 
 
 class Batch(NamedTuple):

@@ -14,7 +14,7 @@ from fedbucket.networks.pytorch.data.structures import describe_layout, to_devic
 from fedbucket.networks.pytorch.per_example.general_path import Row
 from fedbucket.networks.pytorch.per_example.path_choice import NO_EXAMPLE_FITS
 from fedbucket.networks.pytorch.per_example.synthetic_rows import make_synthetic_row
-from fedbucket.networks.pytorch.task import Task, take_first
+from fedbucket.networks.pytorch.user_task.task import Task, take_first
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
 # A model that needs valid values, such as boxes, rejects every synthetic row. So only this many examples are searched

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.networks.pytorch.data.batches import NestedTensorDataset
 from fedbucket.networks.pytorch.data.codes import find_codes, list_output_widths
 from fedbucket.networks.pytorch.data.structures import list_leaves, map_leaves
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.cells import (
     Numbers,
     count_fractions,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from fedbucket.networks.pytorch.script_modes import default_to_device_of
+from fedbucket.networks.pytorch.user_task.script_modes import default_to_device_of
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 

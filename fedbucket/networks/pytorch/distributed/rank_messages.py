@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from fedbucket._version import __version__
 from fedbucket.learners.ranks import Frames
 from fedbucket.networks.pytorch.privacy.derived_buffers import list_derived_buffers
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import FileFormat
 

@@ -23,10 +23,10 @@ from fedbucket.client.checkpoints import Checkpoint, Checkpointer
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT, Slots
 from fedbucket.learners.ranks import Frames, Ranks
 from fedbucket.networks.pytorch.distributed.rank_messages import RankReply, RankRequest, list_changing_tensors, pack
+from fedbucket.networks.pytorch.model_weights.snapshots import resume, snapshot
 from fedbucket.networks.pytorch.per_example.clipped_sum import SLOTS, ClippedSum, warn_of_zeroed_examples
 from fedbucket.networks.pytorch.per_example.general_path import allocate_sums
 from fedbucket.networks.pytorch.per_example.row_sums import RowSums
-from fedbucket.networks.pytorch.snapshots import resume, snapshot
 from fedbucket.protocol.errors import RankLost, RoundClosed, TaskError, TrainingPaused
 
 log = logging.getLogger(__name__)

@@ -24,7 +24,7 @@ from fedbucket.networks.pytorch.distributed.rank_messages import (
     list_changing_tensors,
     pack,
 )
-from fedbucket.networks.pytorch.model_building import GlobalModels
+from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels
 from fedbucket.networks.pytorch.per_example.row_sums import RowSums, bind_rows
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
 from fedbucket.networks.pytorch.privacy.batch_norm import hold_statistics
@@ -33,7 +33,7 @@ from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
 from fedbucket.networks.pytorch.privacy.secret_seeds import reseed_held_generators, seed_secretly
 from fedbucket.networks.pytorch.scaling.placement import balance_targets
-from fedbucket.networks.pytorch.task import Task, load_task, take_first
+from fedbucket.networks.pytorch.user_task.task import Task, load_task, take_first
 from fedbucket.networks.tasks.code import approved_digest
 from fedbucket.protocol.clipping import read_clipping
 from fedbucket.protocol.errors import FedbucketError

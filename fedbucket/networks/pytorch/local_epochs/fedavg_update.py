@@ -21,26 +21,31 @@ from fedbucket.client.heap import trim_heap
 from fedbucket.client.privacy.disposable import Disposable
 from fedbucket.client.privacy.mechanisms import Difference
 from fedbucket.client.update import Learned
-from fedbucket.networks.pytorch.accumulation import limit_micro_batch
 from fedbucket.networks.pytorch.checks.broadcast_check import require_paired_loss
 from fedbucket.networks.pytorch.checks.model_checks import is_finite
-from fedbucket.networks.pytorch.fixed_statistics import plan_statistics, replace_statistics
-from fedbucket.networks.pytorch.frozen_weights import watch_frozen
-from fedbucket.networks.pytorch.lookup_tables import find_lookup_tables
-from fedbucket.networks.pytorch.master_weights import is_16_bit
-from fedbucket.networks.pytorch.moment_weights import compute_moment_weights
-from fedbucket.networks.pytorch.per_example.non_raising import nan_instead_of_errors
-from fedbucket.networks.pytorch.rate_factors import choose_rate_factors
-from fedbucket.networks.pytorch.shared_moments import choose_shared
-from fedbucket.networks.pytorch.task import Task, seed_torch
-from fedbucket.networks.pytorch.torch_internals import run_eagerly
-from fedbucket.networks.pytorch.training import EpochPlan, fit, list_denominators, list_exact_weights
-from fedbucket.networks.pytorch.weights import (
+from fedbucket.networks.pytorch.local_epochs.accumulation import limit_micro_batch
+from fedbucket.networks.pytorch.local_epochs.fixed_statistics import plan_statistics, replace_statistics
+from fedbucket.networks.pytorch.local_epochs.gradient_descent import (
+    EpochPlan,
+    fit,
+    list_denominators,
+    list_exact_weights,
+)
+from fedbucket.networks.pytorch.local_epochs.lookup_tables import find_lookup_tables
+from fedbucket.networks.pytorch.local_epochs.moment_weights import compute_moment_weights
+from fedbucket.networks.pytorch.local_epochs.rate_factors import choose_rate_factors
+from fedbucket.networks.pytorch.local_epochs.shared_moments import choose_shared
+from fedbucket.networks.pytorch.model_weights.frozen_weights import watch_frozen
+from fedbucket.networks.pytorch.model_weights.master_weights import is_16_bit
+from fedbucket.networks.pytorch.model_weights.weights import (
     find_ties,
     keep_values,
     list_floating,
     views_of,
 )
+from fedbucket.networks.pytorch.per_example.non_raising import nan_instead_of_errors
+from fedbucket.networks.pytorch.torch_internals import run_eagerly
+from fedbucket.networks.pytorch.user_task.task import Task, seed_torch
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.networks.tasks.local_rates import choose_damping, may_share_moments
 from fedbucket.networks.tasks.site_steps import FINE_TUNING_STEPS, plan_site_steps

@@ -10,7 +10,6 @@ from torch.utils.data import Dataset
 
 from fedbucket.learners.results.comparison import choose_mask_metric
 from fedbucket.learners.results.scores import ConstantScores, Scores
-from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.constant import fit_constant, name_constant
 from fedbucket.networks.pytorch.metrics.evaluation import predict_groups
 from fedbucket.networks.pytorch.metrics.masks import predicts_masks
@@ -23,7 +22,8 @@ from fedbucket.networks.pytorch.metrics.measures import (
 from fedbucket.networks.pytorch.metrics.omissions import record_omission
 from fedbucket.networks.pytorch.metrics.scoring import score, score_replaced_output
 from fedbucket.networks.pytorch.metrics.shape_groups import Predicted, measure_groups
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 

@@ -26,14 +26,14 @@ from fedbucket.networks.pytorch.data.structures import (
     mark_row_lists,
     to_device,
 )
-from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.constant_values import average_values, choose_value_shapes, share_classes
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.measures import Constant, align_labels, align_tokens
 from fedbucket.networks.pytorch.metrics.omissions import record_omission
 from fedbucket.networks.pytorch.metrics.risks import find_scores, with_scores
 from fedbucket.networks.pytorch.metrics.scored_batches import load_scored_batches
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 _BATCH_SIZE = 1024

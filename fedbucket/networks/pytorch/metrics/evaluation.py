@@ -31,8 +31,6 @@ from fedbucket.networks.pytorch.data.structures import (
     mark_row_lists,
     to_device,
 )
-from fedbucket.networks.pytorch.loss_state import restores_loss
-from fedbucket.networks.pytorch.master_weights import is_16_bit
 from fedbucket.networks.pytorch.metrics.scored_batches import load_scored_batches, rejoin_parts
 from fedbucket.networks.pytorch.metrics.shape_groups import (
     Predicted,
@@ -41,7 +39,9 @@ from fedbucket.networks.pytorch.metrics.shape_groups import (
     measure_groups,
     number_rows,
 )
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.model_weights.master_weights import is_16_bit
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 

@@ -22,7 +22,7 @@ from fedbucket.networks.pytorch.data.hugging_face import call_on_output
 from fedbucket.networks.pytorch.data.layouts import list_layouts
 from fedbucket.networks.pytorch.data.structures import RowGroup, count_rows, list_leaves, map_tensors
 from fedbucket.networks.pytorch.metrics.batch_loss import BatchMean
-from fedbucket.networks.pytorch.task import Task, take_first
+from fedbucket.networks.pytorch.user_task.task import Task, take_first
 
 _INSPECTED_EXAMPLES = 16  # one example may be odd, or may be a patient with only one image
 

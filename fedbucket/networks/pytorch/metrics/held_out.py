@@ -15,15 +15,15 @@ from fedbucket.learners.results.scores import (
     predicts_only_means,
 )
 from fedbucket.networks.pytorch.data.layouts import list_layouts
-from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.metrics.constant import fit_constant
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
 from fedbucket.networks.pytorch.metrics.masks import predicts_masks
 from fedbucket.networks.pytorch.metrics.measures import compute_measures, total_batches, warn_of_event_count
 from fedbucket.networks.pytorch.metrics.omissions import collect_omissions
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.weights import add_tied_names, load_into
+from fedbucket.networks.pytorch.model_weights.weights import add_tied_names, load_into
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics

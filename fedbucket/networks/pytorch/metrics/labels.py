@@ -11,11 +11,11 @@ from torch import Tensor
 from fedbucket.learners.evaluation.table_metrics import auc
 from fedbucket.learners.results.scores import RATIO, name_label_metric
 from fedbucket.networks.pytorch.data.classes import IGNORED
-from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.metrics.calibration import is_clearly_off, warn_of_risks
 from fedbucket.networks.pytorch.metrics.omissions import record_omission
 from fedbucket.networks.pytorch.metrics.risks import find_scores
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics

@@ -13,7 +13,7 @@ from fedbucket.networks.pytorch.data.structures import list_tensors, to_device
 from fedbucket.networks.pytorch.metrics.evaluation import has_integer_inputs, run_batches
 from fedbucket.networks.pytorch.metrics.labels import MAX_LABELS
 from fedbucket.networks.pytorch.metrics.risks import find_scores
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 
 _UNLABELLED = (-1, IGNORED, 255)  # the usual marks of a pixel without a label
 _MIN_PIXELS = 16  # fewer labels are taken for several outcomes

@@ -28,8 +28,6 @@ from fedbucket.networks.pytorch.data.classes import (
 )
 from fedbucket.networks.pytorch.data.collation import Batch
 from fedbucket.networks.pytorch.data.structures import count_rows, to_device
-from fedbucket.networks.pytorch.loss_probe import LossProbe
-from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.batch_loss import compares_rows, has_no_terms
 from fedbucket.networks.pytorch.metrics.calibration import (
     ClassCounts,
@@ -44,7 +42,9 @@ from fedbucket.networks.pytorch.metrics.omissions import record_omission
 from fedbucket.networks.pytorch.metrics.regression import ErrorSums, measure_errors, sum_errors
 from fedbucket.networks.pytorch.metrics.risks import rank_by_risk, select_risk_outputs
 from fedbucket.networks.pytorch.metrics.scoring import assign_jackknife_groups
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics

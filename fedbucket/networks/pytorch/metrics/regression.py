@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.metrics.risks import find_scores
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.records import Metrics
 
 _MAX_SEPARATE_TARGETS = 8  # more columns are taken for one quantity, such as pixels, of which some hardly vary

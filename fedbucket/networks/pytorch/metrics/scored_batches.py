@@ -16,7 +16,7 @@ from fedbucket.networks.pytorch.data.structures import (
     list_tensors,
     to_device,
 )
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 

@@ -34,7 +34,7 @@ from fedbucket.networks.pytorch.metrics.shape_groups import (
     number_rows,
     replace_scalars_with_nan,
 )
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 from fedbucket.tables.rows.encoding import Floats

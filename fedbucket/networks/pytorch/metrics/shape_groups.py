@@ -23,7 +23,7 @@ from fedbucket.networks.pytorch.data.structures import (
     map_tensors,
     select_rows,
 )
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 

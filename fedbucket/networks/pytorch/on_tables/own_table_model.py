@@ -17,12 +17,12 @@ from torch.nn import Module
 
 from fedbucket.files import private_scratch
 from fedbucket.learners.prediction.table_model import TableModel
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.risks import find_scores, select_risk_outputs
-from fedbucket.networks.pytorch.task import Task, load_task
-from fedbucket.networks.pytorch.weights import load_into
+from fedbucket.networks.pytorch.model_weights.weights import load_into
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.task import Task, load_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice

@@ -7,9 +7,9 @@ from typing import Any
 
 from torch import nn
 
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import list_pretrained
 from fedbucket.networks.pytorch.peft.peft_models import has_adapter
-from fedbucket.networks.pytorch.pretrained_layers import list_pretrained
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.settings.strategy import Pretrained
 from fedbucket.protocol.visible import escape_invisible

@@ -5,7 +5,7 @@ from pathlib import Path
 from torch.nn import Module
 
 from fedbucket.networks.pytorch.peft.peft_models import OTHER_WEIGHTS, WEIGHTS, find_adapted
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
 

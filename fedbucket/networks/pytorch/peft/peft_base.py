@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from fedbucket.networks.pytorch.peft.peft_models import CONFIG, Adapted, find_adapted
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 
 BASE_FOLDER = "base"
 # These settings change a classifier's predictions without changing its weights.

@@ -15,6 +15,7 @@ import torch
 from torch.nn import Module
 
 from fedbucket.files import private_scratch, require_replaceable
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of, list_floating
 from fedbucket.networks.pytorch.peft.peft_base import (
     build_plain_base,
     build_trained_base,
@@ -25,8 +26,7 @@ from fedbucket.networks.pytorch.peft.peft_base import (
 from fedbucket.networks.pytorch.peft.peft_comparison import find_difference
 from fedbucket.networks.pytorch.peft.peft_models import CONFIG, OTHER_WEIGHTS, Adapted, find_adapted
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
-from fedbucket.networks.pytorch.task import Task, seed_torch
-from fedbucket.networks.pytorch.weights import arrays_of, list_floating
+from fedbucket.networks.pytorch.user_task.task import Task, seed_torch
 from fedbucket.networks.tasks.normalisation import GROUPS
 from fedbucket.output_kinds import NOTHING, read_json_object
 from fedbucket.protocol import system

@@ -36,6 +36,7 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.bounded_step import INPUTS, TALLY, TALLY_SIZE
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT, Slots, rounding_margin
 from fedbucket.networks.pytorch.data.structures import as_batch, count_rows, list_tensors, map_tensors
+from fedbucket.networks.pytorch.model_weights.snapshots import resume, snapshot
 from fedbucket.networks.pytorch.per_example import float32_sum
 from fedbucket.networks.pytorch.per_example.failing_slots import run_without_failures
 from fedbucket.networks.pytorch.per_example.gradients import Dense, Gradient, Product, Validity, add_clipped, may_cancel
@@ -62,8 +63,7 @@ from fedbucket.networks.pytorch.per_example.supported_layers import (
     require_batchable_layers,
     require_no_batch_statistics,
 )
-from fedbucket.networks.pytorch.repeated_warnings import show_warnings_once
-from fedbucket.networks.pytorch.snapshots import resume, snapshot
+from fedbucket.networks.pytorch.user_task.repeated_warnings import show_warnings_once
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.privacy.checks import require_positive, require_positive_integer
 

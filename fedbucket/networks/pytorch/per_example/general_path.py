@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from fedbucket.client.privacy.bounded_step import INPUTS, TALLY, TALLY_SIZE, tally_norms
 from fedbucket.networks.pytorch.data.object_graph import replace_tensors
 from fedbucket.networks.pytorch.data.structures import call_model, ungroup_rows
-from fedbucket.networks.pytorch.generators import keep_generators, keep_states, seed_generators
 from fedbucket.networks.pytorch.per_example.gradients import Gradient
 from fedbucket.networks.pytorch.per_example.layer_hooks import Loss
 from fedbucket.networks.pytorch.per_example.layer_inputs import InputObserver
@@ -27,6 +26,7 @@ from fedbucket.networks.pytorch.per_example.model_state import LoadBase, ModelSt
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck
 from fedbucket.networks.pytorch.per_example.slots import pin_threads
 from fedbucket.networks.pytorch.scaling.observation import Recorded
+from fedbucket.networks.pytorch.user_task.generators import keep_generators, keep_states, seed_generators
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
 Row = tuple[Any, Any]

@@ -37,8 +37,8 @@ from fedbucket.networks.pytorch.per_example.non_raising import ValueGuard, guard
 from fedbucket.networks.pytorch.per_example.patches import MIN_PATCHES, cut_patches, cut_segments, put_channels_last
 from fedbucket.networks.pytorch.per_example.supported_layers import check_call_independence, explain_vmap_error
 from fedbucket.networks.pytorch.per_example.view_copies import ViewCopies
-from fedbucket.networks.pytorch.script_modes import default_to_device_of
 from fedbucket.networks.pytorch.torch_internals import count_writes, find_tensor_registries, pretend_to_compile
+from fedbucket.networks.pytorch.user_task.script_modes import default_to_device_of
 from fedbucket.protocol.errors import TaskError
 
 log = logging.getLogger(__name__)

@@ -18,8 +18,8 @@ from torch.nn.modules.lazy import LazyModuleMixin
 from torch.utils.data import DataLoader, Dataset
 
 from fedbucket.networks.pytorch.data.object_graph import MISSING, PLAIN_TYPES, list_slots, walk_objects
-from fedbucket.networks.pytorch.generators import GENERATORS
 from fedbucket.networks.pytorch.torch_internals import count_writes, find_tensor_hooks
+from fedbucket.networks.pytorch.user_task.generators import GENERATORS
 
 LoadBase = Callable[[], Mapping[str, Tensor]]
 """Returns a new copy of a model's frozen weights, by name."""

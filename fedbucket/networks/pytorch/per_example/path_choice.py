@@ -31,8 +31,6 @@ from fedbucket.networks.pytorch.data.structures import (
     to_device,
     ungroup_rows,
 )
-from fedbucket.networks.pytorch.generators import describe_numpy_and_python, describe_torch, keep_generators
-from fedbucket.networks.pytorch.keras_models import has_keras_layers
 from fedbucket.networks.pytorch.per_example.clipped_sum import ClippedGradients
 from fedbucket.networks.pytorch.per_example.example_memory import MemoryMeter, count_bytes, count_usable_bytes, is_large
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row, Unloadable, measure_norm
@@ -43,6 +41,8 @@ from fedbucket.networks.pytorch.per_example.model_state import LoadBase
 from fedbucket.networks.pytorch.per_example.obstacles import describe_error
 from fedbucket.networks.pytorch.per_example.slots import fill_slots
 from fedbucket.networks.pytorch.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
+from fedbucket.networks.pytorch.user_task.generators import describe_numpy_and_python, describe_torch, keep_generators
+from fedbucket.networks.pytorch.user_task.keras_models import has_keras_layers
 
 NO_EXAMPLE_FITS = (
     "no example fits into this machine's memory, even alone: crop or shorten the examples, or add memory; nothing was "

@@ -9,12 +9,12 @@ from typing import Any
 from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.collation import load_batches, load_row
-from fedbucket.networks.pytorch.held_generators import list_task_functions
 from fedbucket.networks.pytorch.per_example.general_path import Unloadable
 from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
 from fedbucket.networks.pytorch.per_example.path_choice import is_padded_length, is_typical_length
 from fedbucket.networks.pytorch.per_example.slots import DEFAULT_MICRO_BATCH
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.held_generators import list_task_functions
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 _COLLATED_BLOCK = 16  # the default block size with a custom collate(); small, so a rare shape needs little padding

@@ -20,6 +20,7 @@ from fedbucket.networks.pytorch.data.structures import (
     count_rows,
     map_tensors,
 )
+from fedbucket.networks.pytorch.model_weights.snapshots import resume, snapshot
 from fedbucket.networks.pytorch.per_example.clipped_sum import (
     SLOTS,
     ClippedGradients,
@@ -39,7 +40,6 @@ from fedbucket.networks.pytorch.per_example.path_choice import (
 )
 from fedbucket.networks.pytorch.per_example.slots import fill_slots, micro_batches
 from fedbucket.networks.pytorch.per_example.supported_layers import require_no_batch_statistics
-from fedbucket.networks.pytorch.snapshots import resume, snapshot
 from fedbucket.protocol.clipping import InputQuery
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.privacy.checks import require_positive

@@ -11,8 +11,8 @@ from typing import Any
 from torch import nn
 from torch.utils import checkpoint
 
-from fedbucket.networks.pytorch.keras_models import enable_random_layers
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm, is_instance_norm
+from fedbucket.networks.pytorch.user_task.keras_models import enable_random_layers
 from fedbucket.networks.tasks.normalisation import GROUPS
 from fedbucket.protocol.errors import UnsupportedModel
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.networks.pytorch.generators import keep_generators, keep_states
-from fedbucket.networks.pytorch.held_generators import find_generators
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import keep_generators, keep_states
+from fedbucket.networks.pytorch.user_task.held_generators import find_generators
+from fedbucket.networks.pytorch.user_task.task import Task
 
 
 @contextmanager

@@ -17,7 +17,8 @@ from fedbucket.client.comparisons import ComparisonRecord, Topic, advise_on_stop
 from fedbucket.client.privacy.bounded_step import INPUTS
 from fedbucket.client.privacy.input_statistics import Values
 from fedbucket.networks.pytorch.data.collation import Batch
-from fedbucket.networks.pytorch.model_building import bind_base
+from fedbucket.networks.pytorch.model_weights.model_building import bind_base
+from fedbucket.networks.pytorch.model_weights.weights import load_into
 from fedbucket.networks.pytorch.per_example.layer_inputs import to_values
 from fedbucket.networks.pytorch.per_example.model_state import ModelState
 from fedbucket.networks.pytorch.preparation.input_rules import judge_inputs
@@ -33,8 +34,7 @@ from fedbucket.networks.pytorch.preparation.schedule import (
 )
 from fedbucket.networks.pytorch.scaling.observation import Recorded, record_columns
 from fedbucket.networks.pytorch.standardize import find_input_scales
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.weights import load_into
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol import keys
 from fedbucket.protocol.clipping import PHASE
 from fedbucket.protocol.errors import TaskError

@@ -12,13 +12,13 @@ from fedbucket.client.privacy.input_statistics import Values
 from fedbucket.networks.pytorch.data.classes import align_classes, predicts_next_token
 from fedbucket.networks.pytorch.data.collation import Batch
 from fedbucket.networks.pytorch.data.structures import call_model, to_device
-from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.metrics.risks import find_scores
 from fedbucket.networks.pytorch.per_example.example_memory import MemoryMeter, count_bytes, count_usable_bytes
 from fedbucket.networks.pytorch.per_example.layer_inputs import to_values
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck
 from fedbucket.networks.pytorch.preparation.sampling import thin_positions
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 Form = Literal["indices", "one-hot", "outcomes", "other"]

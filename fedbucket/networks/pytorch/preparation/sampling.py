@@ -14,7 +14,7 @@ from fedbucket.networks.pytorch.data.collation import Batch, load_batches
 from fedbucket.networks.pytorch.data.object_graph import replace_tensors
 from fedbucket.networks.pytorch.data.structures import list_tensors
 from fedbucket.networks.pytorch.per_example.layer_inputs import to_values
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.code import INVALID_CODE
 
 Result = TypeVar("Result")

@@ -24,8 +24,8 @@ from fedbucket.networks.pytorch.metrics.measures import compute_measures, total_
 from fedbucket.networks.pytorch.preparation.data_summary import name_columns, summarise
 from fedbucket.networks.pytorch.preparation.isolation import leave_no_trace
 from fedbucket.networks.pytorch.preparation.sampling import join_tables, map_sample, tabulate
-from fedbucket.networks.pytorch.script_model import build_task, make_builder, training_in_script
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.script_model import build_task, make_builder, training_in_script
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import ClientSettings, FederationSettings

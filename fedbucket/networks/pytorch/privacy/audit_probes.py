@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from fedbucket.networks.pytorch.standardize import Standardize
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.centres import SMALLEST_RADIUS, CentredLayer, Centres
 from fedbucket.protocol.clipping import Clipping
 from fedbucket.protocol.level import Level, OutputLevel

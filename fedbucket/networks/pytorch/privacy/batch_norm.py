@@ -16,8 +16,8 @@ from torch import nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import list_pretrained
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training, uses_batch_statistics
-from fedbucket.networks.pytorch.pretrained_layers import list_pretrained
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm, is_instance_norm
 from fedbucket.networks.tasks.normalisation import GROUPS
 from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel

@@ -17,9 +17,9 @@ from torch.nn.functional import cross_entropy, linear
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.networks.pytorch.data.classes import IGNORED
+from fedbucket.networks.pytorch.model_weights.snapshots import resume, snapshot
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer
 from fedbucket.networks.pytorch.per_example.clipped_sum import warn_of_zeroed_examples
-from fedbucket.networks.pytorch.snapshots import resume, snapshot
 from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel
 from fedbucket.protocol.privacy.sensitivity import ROUNDING_ALLOWANCE, SOFTMAX_LIPSCHITZ
 

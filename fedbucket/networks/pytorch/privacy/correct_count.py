@@ -28,7 +28,6 @@ from fedbucket.networks.pytorch.data.structures import (
     map_tensors,
     to_device,
 )
-from fedbucket.networks.pytorch.generators import describe_numpy_and_python, keep_generators
 from fedbucket.networks.pytorch.metrics.evaluation import require_non_empty_split
 from fedbucket.networks.pytorch.per_example.failing_slots import run_without_failures
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row, draw_key
@@ -45,7 +44,8 @@ from fedbucket.networks.pytorch.per_example.slots import (
     pin_threads,
 )
 from fedbucket.networks.pytorch.per_example.synthetic_rows import make_synthetic_row
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import describe_numpy_and_python, keep_generators
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import UnsupportedModel
 
 log = logging.getLogger(__name__)

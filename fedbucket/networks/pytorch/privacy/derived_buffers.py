@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 
-from fedbucket.networks.pytorch.generators import keep_generators, seed_generators
+from fedbucket.networks.pytorch.user_task.generators import keep_generators, seed_generators
 
 _MAX_ITERATIONS = 300  # if a power iteration needs more, its largest singular values are almost equal
 _TOLERANCE = 1e-4  # change of a buffer in one iteration, relative to its norm

@@ -23,6 +23,7 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.privacy.secret_slots import count_slots, random_slots
 from fedbucket.networks.pytorch.distributed.rank_sums import save_if_rank_is_lost
+from fedbucket.networks.pytorch.model_weights.snapshots import resume, snapshot
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer
 from fedbucket.networks.pytorch.per_example.layer_hooks import Loss
 from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows, count_examples
@@ -30,7 +31,6 @@ from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
 from fedbucket.networks.pytorch.per_example.row_sums import Divide, bind_rows
 from fedbucket.networks.pytorch.privacy.derived_buffers import refresh_buffers
 from fedbucket.networks.pytorch.privacy.private_examples import Examples, require_at_most_declared
-from fedbucket.networks.pytorch.snapshots import resume, snapshot
 from fedbucket.protocol.privacy.checks import (
     require_inside_unit_interval,
     require_non_negative,

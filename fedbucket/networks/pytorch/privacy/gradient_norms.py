@@ -10,14 +10,14 @@ from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.collation import tensors_of_task
 from fedbucket.networks.pytorch.data.structures import select_rows, to_device
-from fedbucket.networks.pytorch.generators import keep_generators
 from fedbucket.networks.pytorch.per_example.clipped_sum import ClippedGradients
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, measure_norm
 from fedbucket.networks.pytorch.per_example.model_state import LoadBase
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser
 from fedbucket.networks.pytorch.per_example.row_loading import lazy_rows
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
-from fedbucket.networks.pytorch.task import Task, seed_torch
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.task import Task, seed_torch
 from fedbucket.protocol.errors import TaskError
 
 _BATCH_SIZE = 48

@@ -3,10 +3,10 @@
 from torch import nn
 
 from fedbucket.networks.pytorch.devices import find_module_device
-from fedbucket.networks.pytorch.loss_probe import probe_distance
 from fedbucket.networks.pytorch.scaling.data_flow import find_ends
 from fedbucket.networks.pytorch.scaling.layers import TargetScaling, shares_weights
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import probe_distance
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.level import LEVEL, MAX_OUTPUTS, Level, OutputLevel
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.tables.rows.encoding import range_ends

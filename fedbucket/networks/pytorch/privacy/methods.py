@@ -20,7 +20,7 @@ from fedbucket.networks.pytorch.privacy.convex import require_convex_loss
 from fedbucket.networks.pytorch.privacy.dp_sgd import train_dp_sgd
 from fedbucket.networks.pytorch.privacy.one_step import train_ornstein_uhlenbeck
 from fedbucket.networks.pytorch.privacy.private_examples import Examples
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 

@@ -17,7 +17,7 @@ from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows, count_exa
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
 from fedbucket.networks.pytorch.per_example.row_loading import lazy_rows, stack_examples
 from fedbucket.networks.pytorch.per_example.row_sums import Divide
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.clipping import (
     Clipping,
 )

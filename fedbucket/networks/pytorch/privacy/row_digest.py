@@ -11,15 +11,15 @@ from torch import Tensor
 
 from fedbucket.networks.pytorch.data.object_graph import PLAIN_TYPES, walk_objects
 from fedbucket.networks.pytorch.data.structures import list_leaves, list_tensors
-from fedbucket.networks.pytorch.generators import (
+from fedbucket.networks.pytorch.model_weights.tensor_digests import digest
+from fedbucket.networks.pytorch.per_example.general_path import Unloadable
+from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
+from fedbucket.networks.pytorch.user_task.generators import (
     keep_generators,
     keep_states,
     seed_each,
 )
-from fedbucket.networks.pytorch.held_generators import find_generators
-from fedbucket.networks.pytorch.per_example.general_path import Unloadable
-from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
-from fedbucket.networks.pytorch.tensor_digests import digest
+from fedbucket.networks.pytorch.user_task.held_generators import find_generators
 
 
 def digest_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> str:

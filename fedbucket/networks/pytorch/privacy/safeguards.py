@@ -23,7 +23,7 @@ from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
 from fedbucket.networks.pytorch.privacy.private_examples import Examples, private_rows
 from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
 from fedbucket.networks.pytorch.privacy.secret_seeds import reseed_held_generators, seed_secretly
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.settings import ClientSettings
 from fedbucket.protocol.settings.private_score import count_training_rounds

@@ -8,15 +8,15 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.networks.pytorch.generators import (
-    TWISTER_WORDS,
-    seed_numpy_and_python,
-)
-from fedbucket.networks.pytorch.held_generators import find_generators, reseed_secretly
 from fedbucket.networks.pytorch.per_example.layer_hooks import Loss
 from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
 from fedbucket.networks.pytorch.privacy.row_digest import list_sources
-from fedbucket.networks.pytorch.task import seed_torch
+from fedbucket.networks.pytorch.user_task.generators import (
+    TWISTER_WORDS,
+    seed_numpy_and_python,
+)
+from fedbucket.networks.pytorch.user_task.held_generators import find_generators, reseed_secretly
+from fedbucket.networks.pytorch.user_task.task import seed_torch
 
 
 def seed_secretly(uniforms: NoiseSource) -> None:

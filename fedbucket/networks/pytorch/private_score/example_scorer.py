@@ -18,14 +18,14 @@ from fedbucket.networks.pytorch.data.classes import IGNORED, align_classes, pred
 from fedbucket.networks.pytorch.data.hugging_face import call_on_output
 from fedbucket.networks.pytorch.data.object_graph import replace_tensors
 from fedbucket.networks.pytorch.data.structures import call_model, list_tensors
-from fedbucket.networks.pytorch.loss_probe import LossProbe
 from fedbucket.networks.pytorch.metrics.risks import RiskScale, find_scores
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser
 from fedbucket.networks.pytorch.private_score.class_probe import ClassProbe
 from fedbucket.networks.pytorch.private_score.own_scores import join_scores, order_scores
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.score_vectors import encode_accuracy, encode_risks, encode_scores
 from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.rows.encoding import Floats

@@ -15,7 +15,7 @@ from fedbucket.networks.pytorch.data.hugging_face import call_on_output
 from fedbucket.networks.pytorch.data.layouts import list_layouts
 from fedbucket.networks.pytorch.data.structures import call_model, to_device, ungroup_rows
 from fedbucket.networks.pytorch.per_example.model_state import ModelState
-from fedbucket.networks.pytorch.task import Task, task_of
+from fedbucket.networks.pytorch.user_task.task import Task, task_of
 from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.rows.encoding import Floats
 

@@ -22,17 +22,17 @@ from fedbucket.networks.pytorch.checks.row_independence import has_dependent_hel
 from fedbucket.networks.pytorch.data.collation import load_row
 from fedbucket.networks.pytorch.data.layouts import MAX_REFUSED_LAYOUTS, rank_layouts
 from fedbucket.networks.pytorch.data.structures import to_device
-from fedbucket.networks.pytorch.generators import keep_generators, seed_generators
-from fedbucket.networks.pytorch.held_generators import find_generators, list_task_functions, reseed_secretly
-from fedbucket.networks.pytorch.model_building import GlobalModels, build_trial_model
+from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels, build_trial_model
+from fedbucket.networks.pytorch.model_weights.weights import find_ties
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath, Row, draw_key
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel, PathChooser
 from fedbucket.networks.pytorch.per_example.synthetic_rows import vary_synthetic_rows
 from fedbucket.networks.pytorch.privacy.secret_seeds import seed_secretly
 from fedbucket.networks.pytorch.private_score.class_probe import ClassProbe
 from fedbucket.networks.pytorch.private_score.example_scorer import ExampleScorer
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.weights import find_ties
+from fedbucket.networks.pytorch.user_task.generators import keep_generators, seed_generators
+from fedbucket.networks.pytorch.user_task.held_generators import find_generators, list_task_functions, reseed_secretly
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.score_vectors import encode_failure
 from fedbucket.protocol.clipping import STATISTICS
 from fedbucket.protocol.errors import TaskError, UnsupportedModel

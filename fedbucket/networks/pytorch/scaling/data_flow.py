@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import fx, nn
 
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.module_copies import copy_module
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.module_copies import copy_module
 
 _JOINS = (torch.cat, torch.concat, torch.concatenate, torch.hstack, torch.column_stack, torch.stack)
 _SUMS = (operator.add, operator.sub, torch.add)

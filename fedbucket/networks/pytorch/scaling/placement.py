@@ -3,8 +3,7 @@
 from torch import nn
 
 from fedbucket.networks.pytorch.devices import find_module_device
-from fedbucket.networks.pytorch.loss_probe import probe_distance
-from fedbucket.networks.pytorch.pretrained_layers import is_untrained
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import is_untrained
 from fedbucket.networks.pytorch.scaling.data_flow import Ends, find_ends
 from fedbucket.networks.pytorch.scaling.layers import (
     TargetScaling,
@@ -15,7 +14,8 @@ from fedbucket.networks.pytorch.scaling.layers import (
     pads_with_zeros,
 )
 from fedbucket.networks.pytorch.standardize import find_standardize
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import probe_distance
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.training_plan import can_add_scaling
 from fedbucket.protocol.added_scaling import BATCH_SCALING, INPUT_SCALING, PADDED_SCALING, TARGET_SCALING
 from fedbucket.protocol.scales import MAX_COLUMNS

@@ -7,7 +7,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol.errors import UnsupportedModel
 from tests.support.neural.tasks import assignment, make_task, trainer
 from tests.support.settings import PRIVATE, federation_settings

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.weights import layout
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer

@@ -18,7 +18,7 @@ from fedbucket.networks.pytorch.checks.row_independence import (
     check_row_independence,
     find_dependence,
 )
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.errors import UnsupportedModel
 from tests.support.studies.member_folders import run, text
 

@@ -6,7 +6,7 @@ from torch.nn.modules.module import register_module_forward_hook
 
 import fedbucket
 from fedbucket.networks.pytorch.checks.state_probe import StateProbe
-from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.site_round import LocalTraining
 from fedbucket.protocol.errors import UnsupportedModel
 from tests.support.federations.connected import Federation, poll
 from tests.support.neural.linear import draw_rows

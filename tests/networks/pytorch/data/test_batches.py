@@ -10,7 +10,7 @@ from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, R
 from fedbucket.networks.pytorch.data.batches import NestedTensorDataset, batches, in_memory
 from fedbucket.networks.pytorch.data.collation import load_batches
 from fedbucket.networks.pytorch.privacy.private_examples import private_rows
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 
 ROWS = TensorDataset(torch.randn(103, 5), torch.arange(103) % 3)
 

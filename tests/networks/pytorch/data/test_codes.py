@@ -10,7 +10,7 @@ from torch.nn import functional
 from fedbucket.api.connect.pytorch import apply_names
 from fedbucket.networks.pytorch.data.script_data import to_dataset
 from fedbucket.networks.pytorch.data.structures import list_tensors
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 
 INPUTS = torch.zeros(2, 2)
 

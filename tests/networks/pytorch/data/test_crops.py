@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from fedbucket.networks.pytorch.data.collation import collate_examples
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol.errors import TaskError
 from tests.support.neural.tasks import assignment, make_task, separable, study, trainer
 

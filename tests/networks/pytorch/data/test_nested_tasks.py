@@ -15,10 +15,10 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset, TensorDataset
 
 from fedbucket.networks.pytorch.data.collation import collate_examples, compute_loss
-from fedbucket.networks.pytorch.first_model import initial_model
 from fedbucket.networks.pytorch.metrics.all_scores import score_constant
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate, predictions
 from fedbucket.networks.pytorch.metrics.scoring import score
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.networks.pytorch.privacy.correct_count import count_correct
 from fedbucket.protocol.errors import SettingsError, TaskError
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, train_rounds, trainer

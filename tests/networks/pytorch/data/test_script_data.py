@@ -9,7 +9,7 @@ import fedbucket
 from fedbucket.networks.pytorch.checks.input_checks import has_large_rows, loads_without_own_code
 from fedbucket.networks.pytorch.data.script_data import to_dataset
 from fedbucket.networks.pytorch.data.structures import list_tensors
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.errors import RequestError, TaskError
 
 NUMBERS = 50 + 10 * torch.randn(60, 2, generator=torch.Generator().manual_seed(0))

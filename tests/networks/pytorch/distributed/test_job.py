@@ -16,7 +16,7 @@ import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.networks.tasks.score_vectors import weigh_scores
 from fedbucket.protocol import keys
 from fedbucket.protocol.centres import CentredLayer, Centres

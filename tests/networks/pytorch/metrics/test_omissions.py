@@ -12,7 +12,7 @@ import fedbucket
 from fedbucket.networks.pytorch.metrics.all_scores import score_best_constant, score_module, score_task
 from fedbucket.networks.pytorch.metrics.held_out import measure_module
 from fedbucket.networks.pytorch.metrics.omissions import collect_omissions
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from tests.support.federations.connected import run_successfully
 from tests.support.neural.script_site import FEDAVG, ScriptSite, build_network, collect_warnings, draw_classes
 

@@ -10,10 +10,10 @@ from sklearn.metrics import f1_score
 from torch import nn
 from torch.nn import functional
 
-from fedbucket.networks.pytorch.first_model import initial_model
 from fedbucket.networks.pytorch.metrics.all_scores import score_constant, score_module, score_task
 from fedbucket.networks.pytorch.metrics.evaluation import evaluate, mean_loss
 from fedbucket.networks.pytorch.metrics.measures import compute_measures, total_batches
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import FederationSettings
 from tests.support.neural.scans import build_threshold, dice, dice_loss, draw_scans, make_scoring_task, stack

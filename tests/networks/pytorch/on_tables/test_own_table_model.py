@@ -14,7 +14,7 @@ import torch
 import fedbucket
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_federation

@@ -6,9 +6,9 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from fedbucket.networks.pytorch.first_model import first_model_of, initial_model
-from fedbucket.networks.pytorch.task import load_task
-from fedbucket.networks.pytorch.weights import load_into
+from fedbucket.networks.pytorch.model_weights.first_model import first_model_of, initial_model
+from fedbucket.networks.pytorch.model_weights.weights import load_into
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
 from tests.support.neural.tasks import study, trainer
@@ -102,7 +102,9 @@ def train_and_export(folder, base, body):
     task = load_task(folder / "task.py")
     settings = study(privacy="none", examples=4)
     module = task.model(0)
-    with patch("fedbucket.networks.pytorch.first_model.require_trained_head"):  # a stored study may have such a head
+    with patch(
+        "fedbucket.networks.pytorch.model_weights.first_model.require_trained_head"
+    ):  # a stored study may have such a head
         initial_file = initial_model(task, settings)
     load_into(module, initial_file)
     for weight in module.parameters():

@@ -6,8 +6,8 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from fedbucket.networks.pytorch.first_model import first_model_of, initial_model
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.model_weights.first_model import first_model_of, initial_model
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
 from fedbucket.protocol.settings import FederationSettings

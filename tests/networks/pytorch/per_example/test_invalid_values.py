@@ -15,7 +15,7 @@ from fedbucket import Standardize
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.networks.pytorch.checks.examples import NoExamples
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
 from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows, split_stacked
 from fedbucket.networks.pytorch.per_example.non_raising import ValueCheck, nan_instead_of_errors
 from fedbucket.networks.pytorch.per_example.row_sums import bind_rows

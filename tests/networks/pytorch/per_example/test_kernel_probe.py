@@ -18,7 +18,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.networks.pytorch.per_example import clipped_sum, kernel_probe
 from fedbucket.networks.pytorch.privacy import correct_count
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, slots_without_row
 
 CPU = torch.device("cpu")

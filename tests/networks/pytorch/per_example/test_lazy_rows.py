@@ -26,7 +26,7 @@ from fedbucket.networks.pytorch.per_example.clipped_sum import ClippedGradients
 from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
 from fedbucket.networks.pytorch.per_example.row_loading import lazy_rows
 from fedbucket.networks.pytorch.per_example.row_sums import LazyClippedGradients
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 
 CLIP = 0.5
 

@@ -19,10 +19,10 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.comparisons import read_comparisons
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
-from fedbucket.networks.pytorch.local_training import LocalTraining
 from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
 from fedbucket.networks.pytorch.preparation.schedule import can_have_learned
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.site_round import LocalTraining
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_federation, validate
 from fedbucket.protocol.stores.memory import MemoryStore

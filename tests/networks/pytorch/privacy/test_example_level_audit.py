@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from fedbucket.aggregator.rounds import start
 from fedbucket.client.privacy.audit import AuditResult, audit
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.site_round import LocalTraining
 from fedbucket.protocol.settings import FederationSettings, privacy
 from fedbucket.protocol.weights import layout
 from tests.support.federations.private import PrivateFederation

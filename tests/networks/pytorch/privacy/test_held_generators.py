@@ -13,15 +13,15 @@ from torch import nn
 from torch.utils.data import ConcatDataset, Subset
 
 import fedbucket
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.generators import keep_states, seed_each
-from fedbucket.networks.pytorch.held_generators import find_generators
-from fedbucket.networks.pytorch.model_building import GlobalModels
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels
 from fedbucket.networks.pytorch.per_example.general_path import GeneralPath
 from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
 from fedbucket.networks.pytorch.shared_metrics import evaluate_global_model
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.generators import keep_states, seed_each
+from fedbucket.networks.pytorch.user_task.held_generators import find_generators
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.settings import ClientSettings
 from tests.support.data.tables import PRIVACY
 from tests.support.federations.connected import Federation, poll

@@ -12,10 +12,10 @@ from torch.nn import functional
 
 from fedbucket.client.privacy.input_statistics import describe_residuals
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
-from fedbucket.networks.pytorch.model_building import GlobalModels
+from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels
 from fedbucket.networks.pytorch.privacy.level_plan import start_predicting
 from fedbucket.networks.pytorch.privacy.one_step import one_step
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.clipping import STATISTICS, Clipping, read_clipping
 from fedbucket.protocol.errors import PrivacyError, UnsupportedModel
 from fedbucket.protocol.level import NEAR_WEIGHT, SIZE_WEIGHT, Level, OutputLevel

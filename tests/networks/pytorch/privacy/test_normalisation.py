@@ -15,11 +15,11 @@ from torch.utils.data import TensorDataset
 import fedbucket
 from fedbucket.comparisons.baselines.networks.convergence import train_to_convergence
 from fedbucket.comparisons.baselines.networks.work import StepLimit
-from fedbucket.networks.pytorch.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.weights import arrays_of, load_into
 from fedbucket.networks.pytorch.peft.peft_export import save_adapter
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
-from fedbucket.networks.pytorch.task import load_task
-from fedbucket.networks.pytorch.weights import arrays_of, load_into
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.networks.tasks.normalisation import GROUPS, count_treatments
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import TrainSettings

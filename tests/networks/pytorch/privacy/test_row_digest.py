@@ -8,7 +8,7 @@ from torch import nn
 
 from fedbucket.networks.pytorch.privacy.private_examples import private_rows
 from fedbucket.networks.pytorch.privacy.row_digest import digest_rows
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 
 TASK = task_of({"model": nn.Identity, "data": lambda *_: None}, "")
 

@@ -10,12 +10,12 @@ from torch.nn import functional
 
 from fedbucket.client.privacy.input_statistics import count_bins
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
-from fedbucket.networks.pytorch.model_building import GlobalModels, build_global_model
+from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels, build_global_model
 from fedbucket.networks.pytorch.per_example.lazy_rows import split_stacked
 from fedbucket.networks.pytorch.per_example.row_loading import lazy_rows
 from fedbucket.networks.pytorch.privacy.one_step import one_step
 from fedbucket.networks.pytorch.scaling.placement import balance_targets
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.added_scaling import FirstLook, Size
 from fedbucket.protocol.clipping import STATISTICS, Clipping, read_clipping
 from fedbucket.protocol.errors import PrivacyError

@@ -13,9 +13,9 @@ from torch.nn import functional
 
 import fedbucket
 from fedbucket.comparisons.baselines.networks.rival_steps import RivalModel, RivalSetup
-from fedbucket.networks.pytorch.model_building import build_global_model
+from fedbucket.networks.pytorch.model_weights.model_building import build_global_model
 from fedbucket.networks.pytorch.scaling.layers import find_added_layers
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.added_scaling import list_added_layers
 from fedbucket.protocol.scales import StandardizeTensors, Status
 from fedbucket.protocol.weights import layout

@@ -8,8 +8,8 @@ from torch import nn
 from torch.nn import functional
 
 from fedbucket import Standardize
-from fedbucket.networks.pytorch.loss_probe import probe_distance
-from fedbucket.networks.pytorch.task import task_of
+from fedbucket.networks.pytorch.user_task.loss_probe import probe_distance
+from fedbucket.networks.pytorch.user_task.task import task_of
 from fedbucket.protocol.added_scaling import list_added_layers
 from tests.support.neural.raw_data import Towers, build_first_model
 

@@ -28,8 +28,8 @@ from fedbucket.client.private_state import open_state
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
 from fedbucket.deployment.self_hosted.client_loop import Participation
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.local_training import LocalTraining
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.site_round import LocalTraining
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import StoreUnavailable, TaskError, TrainingPaused
 from fedbucket.protocol.settings import FederationSettings

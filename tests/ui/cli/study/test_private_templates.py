@@ -14,7 +14,7 @@ from fedbucket.comparisons.baselines.networks.convergence import baseline_traini
 from fedbucket.local.tuning import is_near_constant
 from fedbucket.networks.pytorch.privacy.dp_sgd import DpSgd, dp_sgd
 from fedbucket.networks.pytorch.privacy.gradient_norms import measure_gradient_norms
-from fedbucket.networks.pytorch.task import load_task
+from fedbucket.networks.pytorch.user_task.task import load_task
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import read_federation
 from fedbucket.reports.runs.folder import read_folder

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from fedbucket.networks.pytorch.keras_models import SEED_NAME
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.tensor_digests import checksum_of, digest_of, has_values
+from fedbucket.networks.pytorch.model_weights.tensor_digests import checksum_of, digest_of, has_values
+from fedbucket.networks.pytorch.user_task.keras_models import SEED_NAME
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout

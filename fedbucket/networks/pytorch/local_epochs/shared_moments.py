@@ -21,11 +21,11 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.collation import collate_examples, compute_loss
-from fedbucket.networks.pytorch.loss_probe import LossProbe
-from fedbucket.networks.pytorch.loss_state import restores_loss
+from fedbucket.networks.pytorch.local_epochs.target_scale import OutputLayer
 from fedbucket.networks.pytorch.optimizer import SharedAxes
-from fedbucket.networks.pytorch.target_scale import OutputLayer
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 _TRIAL_ROWS = 2  # a model may squeeze or normalise its batch

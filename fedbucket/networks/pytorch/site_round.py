@@ -31,10 +31,12 @@ from fedbucket.networks.pytorch.checks.model_checks import check_custom_training
 from fedbucket.networks.pytorch.checks.preflight import check_task
 from fedbucket.networks.pytorch.checks.site_checks import check_site
 from fedbucket.networks.pytorch.distributed.rank_sums import open_round
-from fedbucket.networks.pytorch.exact_scales import average_statistics
-from fedbucket.networks.pytorch.frozen_weights import watch_frozen
 from fedbucket.networks.pytorch.local_epochs.fedavg_update import LocalEpochs
-from fedbucket.networks.pytorch.model_building import GlobalModels
+from fedbucket.networks.pytorch.model_weights.frozen_weights import watch_frozen
+from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels
+from fedbucket.networks.pytorch.model_weights.weights import (
+    find_ties,
+)
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
 from fedbucket.networks.pytorch.per_example.supported_layers import (
     start_training,
@@ -45,14 +47,12 @@ from fedbucket.networks.pytorch.privacy.level_plan import has_squared_error, sta
 from fedbucket.networks.pytorch.privacy.methods import check_model_for_privacy, find_method
 from fedbucket.networks.pytorch.privacy.safeguards import Safeguards, check_private_device
 from fedbucket.networks.pytorch.private_score.site_scorer import SiteScorer
+from fedbucket.networks.pytorch.scaling.exact_scales import average_statistics
 from fedbucket.networks.pytorch.scaling.placement import balance_targets
-from fedbucket.networks.pytorch.script_modes import find_default_device
 from fedbucket.networks.pytorch.shared_metrics import evaluate_global_model
-from fedbucket.networks.pytorch.site_data import SiteData
-from fedbucket.networks.pytorch.task import Load, Task, load_task, take_first
-from fedbucket.networks.pytorch.weights import (
-    find_ties,
-)
+from fedbucket.networks.pytorch.user_task.script_modes import find_default_device
+from fedbucket.networks.pytorch.user_task.site_data import SiteData
+from fedbucket.networks.pytorch.user_task.task import Load, Task, load_task, take_first
 from fedbucket.protocol.added_scaling import ScaleQuery
 from fedbucket.protocol.clipping import (
     STATISTICS,

@@ -15,12 +15,12 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.networks.pytorch.data.collation import collate_examples
-from fedbucket.networks.pytorch.loss_probe import LossProbe
-from fedbucket.networks.pytorch.loss_state import restores_loss
-from fedbucket.networks.pytorch.master_weights import is_16_bit
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.risks import find_scores
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.model_weights.master_weights import is_16_bit
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.added_scaling import TARGET_SCALING
 
 OutputLayer: TypeAlias = nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d

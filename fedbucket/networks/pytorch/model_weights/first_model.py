@@ -14,11 +14,19 @@ from torch.nn import Linear, Module
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.networks.pytorch.checks.model_checks import require_finite_weights
-from fedbucket.networks.pytorch.frozen_weights import base_of, list_frozen, without_spare_heads
-from fedbucket.networks.pytorch.master_weights import is_16_bit
+from fedbucket.networks.pytorch.model_weights.frozen_weights import base_of, list_frozen, without_spare_heads
+from fedbucket.networks.pytorch.model_weights.master_weights import is_16_bit
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import shrink_fresh_embeddings
+from fedbucket.networks.pytorch.model_weights.tensor_digests import checksum_of, digest_of
+from fedbucket.networks.pytorch.model_weights.weights import (
+    find_ties,
+    list_floating,
+    load_given_weights,
+    require_unchanged_base,
+    views_of,
+)
 from fedbucket.networks.pytorch.peft.frozen_head import require_trained_head
 from fedbucket.networks.pytorch.peft.peft_adapters import is_personalized, load_adapter
-from fedbucket.networks.pytorch.pretrained_layers import shrink_fresh_embeddings
 from fedbucket.networks.pytorch.privacy.batch_norm import convert_batch_norms
 from fedbucket.networks.pytorch.privacy.derived_buffers import list_spectral_vectors
 from fedbucket.networks.pytorch.privacy.level_plan import plan_level
@@ -26,15 +34,7 @@ from fedbucket.networks.pytorch.privacy.methods import check_model_for_privacy
 from fedbucket.networks.pytorch.scaling.layers import list_repeated_tensors
 from fedbucket.networks.pytorch.scaling.placement import add_scaling
 from fedbucket.networks.pytorch.standardize import FOLLOWS_TRAINED_LAYER, follows_trained_layer
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.tensor_digests import checksum_of, digest_of
-from fedbucket.networks.pytorch.weights import (
-    find_ties,
-    list_floating,
-    load_given_weights,
-    require_unchanged_base,
-    views_of,
-)
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.networks.tasks.initial_weights import find_adapter, given_weights, require_same_base
 from fedbucket.networks.tasks.normalisation import count_treatments, describe_treatments

@@ -11,15 +11,15 @@ from torch.nn import Module
 from torch.utils.data import BatchSampler, DataLoader, Dataset, RandomSampler, TensorDataset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
-from fedbucket.networks.pytorch.accumulation import accumulate_gradient, densify_gradients, use_precision
 from fedbucket.networks.pytorch.data.collation import compute_loss, load_batches, tensors_of_task
-from fedbucket.networks.pytorch.fixed_statistics import PYTORCH_STATISTICS, StatisticsPlan
+from fedbucket.networks.pytorch.local_epochs.accumulation import accumulate_gradient, densify_gradients, use_precision
+from fedbucket.networks.pytorch.local_epochs.fixed_statistics import PYTORCH_STATISTICS, StatisticsPlan
+from fedbucket.networks.pytorch.local_epochs.rate_factors import RateFactors
+from fedbucket.networks.pytorch.model_weights.snapshots import resume, snapshot, tensors_of
 from fedbucket.networks.pytorch.optimizer import LocalOptimizer, SharedAxes
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
-from fedbucket.networks.pytorch.rate_factors import RateFactors
-from fedbucket.networks.pytorch.snapshots import resume, snapshot, tensors_of
-from fedbucket.networks.pytorch.task import Task, seed_torch
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm
+from fedbucket.networks.pytorch.user_task.task import Task, seed_torch
 from fedbucket.protocol.settings import TrainSettings
 
 _MAX_UNREAD_LOSSES = 1024

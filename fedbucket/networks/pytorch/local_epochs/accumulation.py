@@ -15,7 +15,7 @@ from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.classes import IGNORED, predicts_next_token
 from fedbucket.networks.pytorch.data.collation import Batch, compute_loss, load_batches
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.settings import TrainSettings
 
 

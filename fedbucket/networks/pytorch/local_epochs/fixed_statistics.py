@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import Module
 
-from fedbucket.networks.pytorch.pretrained_layers import list_pretrained
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import list_pretrained
 from fedbucket.networks.pytorch.torch_internals import is_batch_norm
 from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.scales import USUAL_ROUNDS, list_scaling_layers

@@ -8,9 +8,9 @@ from torch import Tensor, strided
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
-from fedbucket.networks.pytorch.bound_functions import rebinding_functions
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.keras_models import has_keras_layers
+from fedbucket.networks.pytorch.user_task.bound_functions import rebinding_functions
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.keras_models import has_keras_layers
 from fedbucket.protocol.errors import TaskError
 
 _BUILD_ALL_LAYERS = "pass the function that builds it, and build or load all layers within that function"

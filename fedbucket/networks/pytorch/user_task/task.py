@@ -35,11 +35,11 @@ from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.networks.pytorch.data.classes import LABELS, align_classes, default_loss, tally_rows
 from fedbucket.networks.pytorch.data.hugging_face import call_on_output, is_data_collator, select_model_columns
 from fedbucket.networks.pytorch.data.structures import is_list_of_dicts, list_leaves, list_tensors, to_device
-from fedbucket.networks.pytorch.keras_models import has_keras_layers, new_keras_session
-from fedbucket.networks.pytorch.repeated_warnings import show_warnings_once
-from fedbucket.networks.pytorch.script_modes import default_to_device_of, resume_default_device
+from fedbucket.networks.pytorch.model_weights.tensor_digests import describe_unsupported
 from fedbucket.networks.pytorch.standardize import find_standardize
-from fedbucket.networks.pytorch.tensor_digests import describe_unsupported
+from fedbucket.networks.pytorch.user_task.keras_models import has_keras_layers, new_keras_session
+from fedbucket.networks.pytorch.user_task.repeated_warnings import show_warnings_once
+from fedbucket.networks.pytorch.user_task.script_modes import default_to_device_of, resume_default_device
 from fedbucket.networks.tasks.child_processes import ImportedTask, record_import, share_with_children
 from fedbucket.networks.tasks.code import blame_task, read_task
 from fedbucket.protocol.errors import TaskError

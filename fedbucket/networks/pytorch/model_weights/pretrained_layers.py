@@ -5,8 +5,8 @@ from collections.abc import Collection, Iterable
 import torch
 from torch import Tensor, nn
 
-from fedbucket.networks.pytorch.task import Task
 from fedbucket.networks.pytorch.torch_internals import count_writes
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.embeddings import SHRINK_FACTOR
 from fedbucket.networks.tasks.pretrained import LARGE_TABLE_SIZE, find_pretrained
 from fedbucket.protocol.settings.strategy import Pretrained

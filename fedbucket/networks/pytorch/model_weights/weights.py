@@ -14,11 +14,11 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import Module
 
-from fedbucket.networks.pytorch.frozen_weights import check_base_digest, list_frozen
+from fedbucket.networks.pytorch.model_weights.frozen_weights import check_base_digest, list_frozen
+from fedbucket.networks.pytorch.model_weights.tensor_digests import has_values
 from fedbucket.networks.pytorch.privacy.batch_norm import apply_recorded_conversion
 from fedbucket.networks.pytorch.privacy.derived_buffers import list_spectral_vectors, refresh_buffers
 from fedbucket.networks.pytorch.scaling.layers import apply_recorded_scaling, fold_target_scaling, list_repeated_tensors
-from fedbucket.networks.pytorch.tensor_digests import has_values
 from fedbucket.protocol.added_scaling import drop_idle_layers
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.public import BASE

@@ -8,10 +8,10 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.networks.pytorch.relative_rates import choose_relative_rates, find_normalised_weights
-from fedbucket.networks.pytorch.sparse_inputs import choose_sparse_factor
-from fedbucket.networks.pytorch.target_scale import adapt_output_layer
-from fedbucket.networks.pytorch.task import Task, seed_torch
+from fedbucket.networks.pytorch.local_epochs.relative_rates import choose_relative_rates, find_normalised_weights
+from fedbucket.networks.pytorch.local_epochs.sparse_inputs import choose_sparse_factor
+from fedbucket.networks.pytorch.local_epochs.target_scale import adapt_output_layer
+from fedbucket.networks.pytorch.user_task.task import Task, seed_torch
 from fedbucket.networks.tasks.local_rates import choose_relative_rate, chooses_local_rates
 from fedbucket.protocol.moment_weights import allows_moment_weights
 from fedbucket.protocol.scales import USUAL_ROUNDS

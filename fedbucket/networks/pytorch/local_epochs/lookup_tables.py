@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node, get_gradient_edge
 from torch.utils.data import Dataset
 
-from fedbucket.networks.pytorch.autograd_graph import list_graph_nodes
 from fedbucket.networks.pytorch.data.collation import collate_examples, compute_loss
-from fedbucket.networks.pytorch.loss_state import restores_loss
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.model_weights.autograd_graph import list_graph_nodes
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 _TRIAL_ROWS = 2  # a model may squeeze its batch

@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.networks.pytorch.checks.model_checks import require_finite_weights
-from fedbucket.networks.pytorch.frozen_weights import list_frozen, require_model_without_base
-from fedbucket.networks.pytorch.generators import keep_generators
+from fedbucket.networks.pytorch.model_weights.frozen_weights import list_frozen, require_model_without_base
+from fedbucket.networks.pytorch.model_weights.weights import load_into, view_floating
 from fedbucket.networks.pytorch.per_example.model_state import LoadBase
 from fedbucket.networks.pytorch.per_example.path_choice import OwnModel
 from fedbucket.networks.pytorch.per_example.supported_layers import start_training
@@ -24,8 +24,8 @@ from fedbucket.networks.pytorch.privacy.derived_buffers import list_derived_buff
 from fedbucket.networks.pytorch.scaling.layers import find_added_layers
 from fedbucket.networks.pytorch.scaling.placement import add_input_scaling
 from fedbucket.networks.pytorch.standardize import ColumnScales
-from fedbucket.networks.pytorch.task import Task
-from fedbucket.networks.pytorch.weights import load_into, view_floating
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.networks.tasks.code import derive_seed
 from fedbucket.networks.tasks.normalisation import GROUPS
 from fedbucket.protocol.added_scaling import drop_idle_layers, list_added_layers

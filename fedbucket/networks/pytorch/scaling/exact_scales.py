@@ -16,7 +16,7 @@ from fedbucket.networks.pytorch.scaling.layers import remove_layer
 from fedbucket.networks.pytorch.scaling.observation import ColumnRecorder, Recorded
 from fedbucket.networks.pytorch.scaling.placement import balance_targets
 from fedbucket.networks.pytorch.standardize import ColumnScales
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.added_scaling import FirstLook, ScaleQuery, is_needed, list_optional_layers
 from fedbucket.protocol.scales import STATUS, Status
 

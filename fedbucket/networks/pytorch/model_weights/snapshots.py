@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.client.checkpoints import Checkpoint, Checkpointer
+from fedbucket.networks.pytorch.model_weights.weights import views_of
 from fedbucket.networks.pytorch.optimizer import MASTER, LocalOptimizer
-from fedbucket.networks.pytorch.weights import views_of
 
 
 def tensors_of(module: Module) -> dict[str, Tensor]:

@@ -9,7 +9,7 @@ from fedbucket.client.data import client_source
 from fedbucket.networks.pytorch.checks.examples import training_data
 from fedbucket.networks.pytorch.data.batches import nested_in_memory
 from fedbucket.networks.pytorch.data.structures import list_tensors
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
 

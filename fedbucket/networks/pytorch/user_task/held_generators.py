@@ -17,7 +17,7 @@ from torch import Tensor
 
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.networks.pytorch.data.object_graph import PLAIN_TYPES, list_slots
-from fedbucket.networks.pytorch.generators import GENERATORS, seed_each
+from fedbucket.networks.pytorch.user_task.generators import GENERATORS, seed_each
 
 _LEAVES = frozenset({*PLAIN_TYPES, *np.sctypeDict.values(), Tensor, ModuleType})
 _LIBRARY_FOLDERS = (*(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")), "<frozen ")

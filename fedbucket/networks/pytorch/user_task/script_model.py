@@ -23,25 +23,25 @@ from fedbucket.networks.pytorch.checks.input_checks import has_large_rows, loads
 from fedbucket.networks.pytorch.checks.preflight import check_task
 from fedbucket.networks.pytorch.data.script_data import measure_output_widths, to_dataset
 from fedbucket.networks.pytorch.devices import find_module_device
-from fedbucket.networks.pytorch.first_model import initial_model
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.keras_models import has_keras_layers
-from fedbucket.networks.pytorch.local_training import LocalTraining
-from fedbucket.networks.pytorch.loss_probe import takes_class_labels
+from fedbucket.networks.pytorch.local_epochs.target_scale import OutputLayer
 from fedbucket.networks.pytorch.metrics.example_loss import with_loss_per_example
 from fedbucket.networks.pytorch.metrics.held_out import measure_held_out
-from fedbucket.networks.pytorch.module_copies import UnsharedBuilder, copy_module
+from fedbucket.networks.pytorch.model_weights.first_model import initial_model
+from fedbucket.networks.pytorch.model_weights.pretrained_layers import list_drawn_embeddings
+from fedbucket.networks.pytorch.model_weights.weights import add_tied_names, find_ties, load_into
 from fedbucket.networks.pytorch.preparation.model_comparison import ModelComparison
-from fedbucket.networks.pytorch.pretrained_layers import list_drawn_embeddings
 from fedbucket.networks.pytorch.private_score.own_scores import join_scores
 from fedbucket.networks.pytorch.private_score.site_scorer import SCORED_SPLIT
 from fedbucket.networks.pytorch.scaling.layers import find_added_layers
-from fedbucket.networks.pytorch.script_modes import suspend_script_modes
+from fedbucket.networks.pytorch.site_round import LocalTraining
 from fedbucket.networks.pytorch.standardize import ColumnScales
-from fedbucket.networks.pytorch.target_scale import OutputLayer
-from fedbucket.networks.pytorch.task import Task, task_of
 from fedbucket.networks.pytorch.torch_internals import forget_compiled_code
-from fedbucket.networks.pytorch.weights import add_tied_names, find_ties, load_into
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.keras_models import has_keras_layers
+from fedbucket.networks.pytorch.user_task.loss_probe import takes_class_labels
+from fedbucket.networks.pytorch.user_task.module_copies import UnsharedBuilder, copy_module
+from fedbucket.networks.pytorch.user_task.script_modes import suspend_script_modes
+from fedbucket.networks.pytorch.user_task.task import Task, task_of
 from fedbucket.networks.tasks.input_scale import LARGE_INPUTS
 from fedbucket.protocol.added_scaling import list_input_layers
 from fedbucket.protocol.errors import TaskError

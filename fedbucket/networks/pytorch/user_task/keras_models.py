@@ -15,7 +15,7 @@ from weakref import WeakSet
 from torch.nn import Module
 
 from fedbucket.networks.pytorch.data.object_graph import walk_objects
-from fedbucket.networks.pytorch.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
 
 SEED_NAME = "seed_generator_state"  # the name suffix of the frozen weight that holds a Keras layer's random state
 

@@ -21,7 +21,7 @@ from torch.utils.data import Dataset
 
 from fedbucket.networks.pytorch.data.collation import collate_examples
 from fedbucket.networks.pytorch.data.structures import call_model, to_device
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.tuning_record import TensorRates
 
 _LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)

@@ -13,12 +13,12 @@ from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits
 
 from fedbucket.learners.results.scores import RATIO
-from fedbucket.networks.pytorch.generators import keep_generators
-from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.omissions import record_omission
 from fedbucket.networks.pytorch.metrics.risks import RISK_SCALES, RiskScale, find_scores, with_scores
 from fedbucket.networks.pytorch.per_example.non_raising import guard_values
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.generators import keep_generators
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 
 _LOW_SCORE = 0.25  # valid as a logit and as a probability

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 
 _MAX_EXAMPLES = 256
 _DENSE_SHARE = 0.2  # with this share of non-zero inputs, or more, the rate stays as it is

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 from torch.nn import Module
 
 from fedbucket.networks.pytorch.per_example.model_state import ModelState
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.task import Task
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

@@ -10,11 +10,11 @@ from torch.nn import Module
 from torch.utils.data import Subset
 
 from fedbucket.networks.pytorch.data.structures import list_tensors, to_device
-from fedbucket.networks.pytorch.loss_probe import LossProbe
-from fedbucket.networks.pytorch.loss_state import restores_loss
 from fedbucket.networks.pytorch.metrics.evaluation import run_batches
 from fedbucket.networks.pytorch.metrics.risks import find_scores
-from fedbucket.networks.pytorch.task import Task
+from fedbucket.networks.pytorch.user_task.loss_probe import LossProbe
+from fedbucket.networks.pytorch.user_task.loss_state import restores_loss
+from fedbucket.networks.pytorch.user_task.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 

@@ -16,7 +16,7 @@ from typing import Any
 from torch.nn import Module
 
 from fedbucket.networks.pytorch.data.object_graph import walk_objects
-from fedbucket.networks.pytorch.held_generators import is_installed
+from fedbucket.networks.pytorch.user_task.held_generators import is_installed
 
 _FOLLOWED = (FunctionType, MethodType, partial, Module, dict, list, tuple)
 

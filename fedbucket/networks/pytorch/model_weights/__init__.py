@@ -1,0 +1,1 @@
+"""A model's weights: building, loading, saving and hashing them."""
