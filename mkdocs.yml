@@ -72,6 +72,7 @@ nav:
           - docs/tutorial/the-loop-by-hand.md
           - docs/how-to/pytorch-task.md
           - docs/how-to/own-training-loop.md
+          - docs/how-to/private-training.md
           - docs/how-to/fedavg.md
           - docs/how-to/language-models.md
           - docs/how-to/same-preparation.md

@@ -17,7 +17,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.wording import join_first_few
 
 GUESSED_FROM_ROWS = "A private study's ε may not hold if a column's type or name was guessed from the data."
-RECIPE = 'Read the file by the recipe under "What your script must ensure", in docs/how-to/own-training-loop.md.'
+RECIPE = 'Read the file by the recipe under "Read a file without guessing", in docs/how-to/private-training.md.'
 
 _FLAGS = {"true": 1.0, "false": 0.0}
 _NUMERIC_KINDS = "biuf"  # NumPy's dtype kinds: Boolean, signed integer, unsigned integer and float

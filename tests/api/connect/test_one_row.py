@@ -1,8 +1,6 @@
 """One row of a CSV file moves a private site's update by at most the sensitivity, whatever its cells."""
 
 import csv
-import re
-from contextlib import chdir
 
 import numpy as np
 import pandas as pd
@@ -14,13 +12,11 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.utils.data import ConcatDataset, TensorDataset
 
-from tests.support.checkout import ROOT
+from examples.recipes.read_file import read_text_with_polars, read_with_pandas
 from tests.support.federations.one_site import PrivateSite
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::pandas.errors.ParserWarning")]
 
-GUIDE = (ROOT / "docs/how-to/own-training-loop.md").read_text(encoding="utf-8")
-RECIPE = re.search(r"### Read a file without guessing.*?```python\n(.*?)```", GUIDE, re.DOTALL)[1]
 HEADER = ["age", "weight", "smoker", "ward", "label", "destination"]
 CLASSES = ["home", "ward", "icu"]
 NUMBERS = ["age", "weight", "smoker"]
@@ -98,11 +94,7 @@ def write(folder, rows):
 
 
 def follow_recipe(folder, rows):
-    write(folder, rows)
-    names = {}
-    with chdir(folder):
-        exec(RECIPE, names)
-    return names["dataset"]
+    return read_with_pandas(write(folder, rows))
 
 
 def list_updates(sites, frame):
@@ -186,11 +178,8 @@ def test_one_part_changes_only_its_own_example(pixel_site, dtypes, width, positi
 
 
 def test_the_line_for_polars_reads_a_late_odd_row(folder):
-    write(folder, [*ROWS * 3, ["unknown"] * 8])
-    names = {"pl": pl, "names": NUMBERS}
-    with chdir(folder):
-        exec(re.search(r"`(text = pl\.read_csv.*?)`", GUIDE)[1], names)
-    ages = names["text"]["age"].cast(pl.Float64, strict=False)
+    text = read_text_with_polars(write(folder, [*ROWS * 3, ["unknown"] * 8]))
+    ages = text["age"].cast(pl.Float64, strict=False)
     assert ages.to_list() == [*(float(row[0]) for row in ROWS * 3), None]
 
 

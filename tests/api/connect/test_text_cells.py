@@ -78,7 +78,7 @@ def test_a_missing_column_names_the_recipe(tmp_path, caplog):
     assert poll(start(tmp_path, columns=["dose", "ward_1"]).connect()).train(MODEL, (FRAME, LABELS))
     (warning,) = [message for message in caplog.messages if "'ward_1'" in message]
     assert "ε may not hold" in warning
-    assert "What your script must ensure" in warning
+    assert "Read a file without guessing" in warning
 
 
 @pytest.mark.parametrize("odd", [None, "unknown", 0.5])

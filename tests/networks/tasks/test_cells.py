@@ -63,5 +63,5 @@ def test_the_warnings_name_columns_and_no_value():
     assert "fedbucket stop" in empty
     assert "'age' (1 of 2 rows) and 'ward' (2 of 2 rows)." in text
     assert "ε may not hold" in text
-    assert "What your script must ensure" in text
+    assert "Read a file without guessing" in text
     assert "Jane" not in empty + text

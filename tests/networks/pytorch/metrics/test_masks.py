@@ -1,6 +1,5 @@
 """Masks are judged by the user's first metric or by the loss, and never by their accuracy."""
 
-import re
 import warnings
 from types import SimpleNamespace
 
@@ -23,7 +22,6 @@ from fedbucket.networks.pytorch.shared_metrics import _measure
 from fedbucket.protocol.records import MAX_METRICS
 from fedbucket.reports.content import facts
 from fedbucket.reports.content.baselines import present_comparison
-from tests.support.checkout import ROOT
 from tests.support.federations.connected import Federation, poll
 from tests.support.neural.monai_import import import_monai
 from tests.support.neural.scans import build_threshold, dice, draw_scans, make_scoring_task, stack
@@ -145,23 +143,22 @@ def test_a_script_shares_and_evaluates_masks(tmp_path, caplog):
 @pytest.mark.slow
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore")  # MONAI's own, and those about a model that has hardly been trained
-def test_the_guides_example_agrees_with_monai():
+def test_the_recipe_agrees_with_monai():
     import_monai()
     from monai.metrics import DiceMetric
 
-    guide = (ROOT / "docs/how-to/own-training-loop.md").read_text(encoding="utf-8")
-    code = re.search(r"```python\n(from monai.*?)```", guide, re.DOTALL)[1]
+    from examples.recipes.segment_scans import rehearse
+
     volumes = draw_scans([(16, 16, 18)] * 4 + [(16, 16, 16), (16, 24, 16), (20, 16, 16)], lesion=8)
     examples = [{"image": image, "label": mask} for image, mask in volumes]
-    names = {"torch": torch, "fedbucket": fedbucket, "scans": examples[:4], "held_out": examples[4:]}
-    exec(code.replace("rounds=20", "rounds=2, baselines=False"), names)
+    run = rehearse(examples[:4], examples[4:], rounds=2, baselines=False)
 
-    model = names["run"].model().eval()
+    model = run.model().eval()
     reference = DiceMetric()
     for image, mask in volumes[4:]:
         reference(model(image[None]) > 0, mask[None])
-    assert names["run"].rounds[-1].metrics["dice"] == pytest.approx(reference.aggregate().item(), rel=1e-4)
-    assert "dice" in names["run"].result.answer
+    assert run.rounds[-1].metrics["dice"] == pytest.approx(reference.aggregate().item(), rel=1e-4)
+    assert "dice" in run.result.answer
 
 
 @pytest.mark.lengthy
