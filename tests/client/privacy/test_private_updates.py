@@ -24,6 +24,7 @@ from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
 from fedbucket.networks.pytorch import site_round
+from fedbucket.networks.pytorch.privacy import safeguards
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import PrivacyError, TaskError
 from fedbucket.protocol.weights import layout
@@ -408,7 +409,8 @@ def test_unverified_device_is_reported_everywhere(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
     assert [find_unverified_device(device) for device in ("cpu", "cuda", "cuda:1")] == [None, "cuda", "cuda"]
-    monkeypatch.setattr(site_round, "find_unverified_device", lambda device: find_unverified_device("cuda:1"))
+    for module in (site_round, safeguards):
+        monkeypatch.setattr(module, "find_unverified_device", lambda device: find_unverified_device("cuda:1"))
     federation = federation_with_task(tmp_path, agreed_settings("example"))
     federation.train()
     assert 'on "cuda" it is not verified that a row' in caplog.text
