@@ -324,7 +324,8 @@ class ExactLearner(SumLearner):
         if counts.rows <= parameters or lacks_events:
             return updates | _status_tensor(FitStatus.TOO_FEW_ROWS)
 
-        # An aliased term blocks the fit, unless its interval is withheld.
+        # Terms that are aliased from the start are withheld. If they become aliased later, the cause is separation:
+        # the information weights each row by its fitted variance, which tends to 0 if the row is predicted perfectly.
         updates["model.withheld"] = self._withhold(fit, aliased, counts)
         is_withheld = updates["model.withheld"] != Withheld.GIVEN
         blocking_terms = aliased & ~is_withheld
@@ -332,13 +333,6 @@ class ExactLearner(SumLearner):
         if self._corrects_leverage:
             updates["fit.inverse"] = inverse
 
-        # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation:
-        # the information weights each row by its fitted variance, which tends to 0 if the row is predicted perfectly.
-        if blocking_terms.any():
-            is_collinear = not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR
-            if is_collinear:
-                flagged = blocking_terms.astype(np.float64)
-                return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": flagged}
         return updates | self._newton_step(fit, sums, inverse, blocking_terms, parameters)
 
     def _newton_step(

@@ -116,8 +116,6 @@ def test_curves_match_kaplan_meier_and_greenwood():
 @pytest.mark.parametrize(
     ("change", "rounds", "expected"),
     [
-        ({"weight": lambda values: 2 * values["age"] + 1}, 10, "Collinear terms.*: age, weight\\."),
-        ({"weight": lambda values: np.full_like(values["age"], 70)}, 10, "Collinear terms.*: weight\\."),
         ({"y": lambda values: (values["age"] > 60).astype(np.int32)}, 10, "Separation.*age"),
         ({"y": lambda values: np.zeros_like(values["y"])}, 10, "no events"),
         ({}, 2, "not converged after 2"),
@@ -129,6 +127,18 @@ def test_a_failed_fit_is_named_and_has_no_coefficients(change, rounds, expected)
     )
     assert not results.coefficients
     assert re.search(expected, results.problem), results.problem
+
+
+@pytest.mark.parametrize(
+    ("weight", "withheld"),
+    [
+        (lambda values: 2 * values["age"] + 1, {"age", "weight"}),
+        (lambda values: np.full_like(values["age"], 70), {"weight"}),
+    ],
+)
+def test_only_collinear_terms_lack_an_estimate(weight, withheld):
+    terms = coefficients(table_without_ranges("binomial"), with_columns(simulate_sites("binomial"), weight=weight))
+    assert {term["term"] for term in terms if term["estimate"] is None} - {"(intercept)"} == withheld
 
 
 def test_a_ridge_penalty_gives_estimates_despite_separation():
