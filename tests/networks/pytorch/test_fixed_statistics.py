@@ -63,8 +63,6 @@ def test_statistics_adapt_in_the_first_round_only(build):
 @pytest.mark.parametrize(
     ("build", "train"),
     [
-        (build_pretrained, {"fedavg_version": 2}),
-        (build_frozen, {"fedavg_version": 2}),
         (build_pretrained, {"learning_rate": 0.001}),
         (build_frozen, {"learning_rate": 0.001}),
         (build_untrained, {}),

@@ -85,28 +85,26 @@ def test_the_relative_rate_falls_with_the_steps(batch_size, rate):
 
 
 @pytest.mark.parametrize(
-    ("version", "batch_size", "shares"),
+    ("batch_size", "shares"),
     [
-        (3, 5, [0.2, 0.4, 0.6, 0.8, 1, 1, 1, 1]),
-        (3, 20, [0.1, 0.2, 0.3, 0.4, 0.5, 0.5, 0.5, 0.5]),  # four times the steps, at half the rate
-        (3, 40, [0.125, 0.25, 0.375, 0.5]),
-        (2, 20, [1, 1]),
+        (5, [0.2, 0.4, 0.6, 0.8, 1, 1, 1, 1]),
+        (20, [0.1, 0.2, 0.3, 0.4, 0.5, 0.5, 0.5, 0.5]),  # four times the steps, at half the rate
+        (40, [0.125, 0.25, 0.375, 0.5]),
     ],
 )
-def test_a_round_equals_adamw_with_its_rates_and_warm_up(version, batch_size, shares):
+def test_a_round_equals_adamw_with_its_rates_and_warm_up(batch_size, shares):
     rows = draw_rows()[0][:1].repeat(40, 1), torch.zeros(40, dtype=torch.long)  # equal, so their order does not matter
-    settings = study(batch_size, fedavg_version=version)
+    settings = study(batch_size)
     model, weights = train_round(build_pretrained, settings, 15, rows)
 
     reference = build_pretrained().eval()
     reference.load_state_dict({name: torch.tensor(array) for name, array in layout.load(model).items()})
     parameters = dict(reference.named_parameters())
     rates = read_tensor_rates(layout.layout_of(model).metadata).rates
-    if version == 3:
-        relative = 0.24 / max(64, 20 * 40 / batch_size) ** 0.5
-        rates["0.0.weight"] = relative * parameters["0.0.weight"].data.norm(dim=1, keepdim=True) / WIDTH**0.5
-        norm_rate = 0.15 * relative * parameters["0.1.weight"].data.norm() / WIDTH**0.5
-        rates |= {"0.1.weight": norm_rate, "0.1.bias": norm_rate}
+    relative = 0.24 / max(64, 20 * 40 / batch_size) ** 0.5
+    rates["0.0.weight"] = relative * parameters["0.0.weight"].data.norm(dim=1, keepdim=True) / WIDTH**0.5
+    norm_rate = 0.15 * relative * parameters["0.1.weight"].data.norm() / WIDTH**0.5
+    rates |= {"0.1.weight": norm_rate, "0.1.bias": norm_rate}
 
     optimizer = torch.optim.AdamW(parameters.values(), lr=1, weight_decay=0)
     for share in shares:
@@ -116,7 +114,7 @@ def test_a_round_equals_adamw_with_its_rates_and_warm_up(version, batch_size, sh
         optimizer.step()
         for name, parameter in parameters.items():
             step = parameter.data - before[name]
-            if version == 3 and name == "0.0.weight":
+            if name == "0.0.weight":
                 step -= step.mean(dim=1, keepdim=True)
             parameter.data = before[name] + share * rates[name] * step
     for name, expected in parameters.items():

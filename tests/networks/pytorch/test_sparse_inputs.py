@@ -60,6 +60,5 @@ def test_a_hidden_layer_keeps_the_rate():
     assert measure_factor(build, words=8) == pytest.approx(1, rel=1e-3)
 
 
-@pytest.mark.parametrize("train", [{"fedavg_version": 2}, {"learning_rate": 0.01}])
-def test_version_2_and_a_chosen_rate_stay(train):
-    assert measure_factor(build_linear, words=8, **train) == pytest.approx(1, rel=1e-3)
+def test_a_chosen_rate_stays():
+    assert measure_factor(build_linear, words=8, learning_rate=0.01) == pytest.approx(1, rel=1e-3)

@@ -64,10 +64,9 @@ def plan_pretrained(settings):
     return read_tensor_rates(add_training_plan(settings, BACKBONE | {"layer.weight": GROWN}, {})).pretrained
 
 
-def test_version_2_keeps_its_own_test():
-    second, third = (federation_settings(train=AUTOMATIC | {"fedavg_version": version}) for version in (2, 3))
-    assert plan_pretrained(second) == ("stem.weight",)
-    assert plan_pretrained(third) == ("layer.weight", "stem.weight")
+def test_fedavg_checks_the_sizes():
+    settings = federation_settings(train=AUTOMATIC | {"fedavg_version": 3})
+    assert plan_pretrained(settings) == ("layer.weight", "stem.weight")
 
 
 def test_private_fine_tuning_checks_the_sizes():

@@ -41,7 +41,7 @@ def test_sites_with_enough_steps_get_no_further_repeats():
 
 @pytest.mark.parametrize(
     ("variance", "train", "min_steps"),
-    [(0.5, {}, 8), (1.0, {}, 1), (0.5, {"fedavg_version": 2}, 1), (0.5, {"learning_rate": 0.001}, 1)],
+    [(0.5, {}, 8), (1.0, {}, 1), (0.5, {"learning_rate": 0.001}, 1)],
 )
 def test_a_forecast_expects_repeats_only_for_pretrained_statistics(variance, train, min_steps):
     settings = study(30, 30, train={"fedavg_version": 3, "auto_rates": True, "learning_rate": 0.0025} | train)
