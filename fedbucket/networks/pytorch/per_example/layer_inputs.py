@@ -186,11 +186,13 @@ class _LevelObserver(InputObserver):
             self._outputs = []
 
     def record_targets(self, output: Any, targets: Any) -> None:
-        parts = (*self._outputs, output, targets)
-        is_one_row = all(isinstance(part, Tensor) and part.numel() == len(self._level.outputs) for part in parts)
-        if len(self._outputs) == 1 and is_one_row:
-            own, output, targets = (part.detach().reshape(-1).double() for part in parts)
-            self._recorded[INPUTS] = torch.stack([targets - output, targets, measure_slopes(own, output)])
+        if len(self._outputs) != 1 or self._outputs[0].ndim > 2:  # the positions of a sequence may be padding
+            return
+        parts = (self._outputs[0], output, targets)
+        if all(isinstance(part, Tensor) and part.numel() == parts[0].numel() for part in parts):
+            own, output, targets = (part.detach().reshape(-1, len(self._level.outputs)).double() for part in parts)
+            by_row = torch.stack([targets - output, targets, measure_slopes(own, output)])
+            self._recorded[INPUTS] = by_row.nanmean(dim=1)  # like the loss, it gives each person the same weight
 
     def describe(self, recorded: Recorded, slots: int, device: torch.device) -> list[Gradient]:
         if INPUTS not in recorded:

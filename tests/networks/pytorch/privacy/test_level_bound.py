@@ -13,6 +13,7 @@ from torch.nn import functional
 from fedbucket.client.privacy.input_statistics import describe_residuals
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT
 from fedbucket.networks.pytorch.model_weights.model_building import GlobalModels
+from fedbucket.networks.pytorch.per_example.lazy_rows import LazyRows
 from fedbucket.networks.pytorch.privacy.level_plan import start_predicting
 from fedbucket.networks.pytorch.privacy.one_step import one_step
 from fedbucket.networks.pytorch.user_task.task import task_of
@@ -63,6 +64,14 @@ def upload_rows(model, level, rows):
 def test_residuals_are_split_between_two_knots(kind):
     statistics = upload_rows(build(kind), make_level(10.0), [[1, 3], [0, 20], [0, -1e6], [1, math.nan]])
     assert statistics == pytest.approx([NEAR_WEIGHT * (0.2 + 0.5), 0.5 - 1, SIZE_WEIGHT * (0.3 + 0.5)])
+
+
+@pytest.mark.parametrize("kind", [nn.Sequential, Branching])
+def test_a_person_adds_the_mean_of_its_rows(kind):
+    persons = [[[1, 3]], [[1, 2], [0, 5], [2, 11]]]
+    rows = LazyRows(2, lambda index: torch.tensor(persons[index], dtype=torch.float32).split(1, dim=1), block=16)
+    statistics = upload(build(kind), make_level(10.0), rows, None)
+    assert statistics == pytest.approx([NEAR_WEIGHT * (0.2 + 0.5), 0, SIZE_WEIGHT * (0.3 + 0.6)])
 
 
 def test_the_first_round_counts_the_residuals_sizes():
