@@ -81,3 +81,22 @@ def test_a_hook_that_appears_in_an_unprobed_round_is_refused(tmp_path):
     with pytest.raises(UnsupportedModel, match="keeps state"):  # a refusal is final
         site.answer(LOSS)
     assert site.federation.count_charges() == 3
+
+
+def test_state_that_only_evaluation_reads_is_refused(tmp_path):
+    peaks = [1.0]
+
+    class Observer(torch.nn.Linear):
+        def forward(self, inputs):
+            if self.training:
+                peaks.append(float(inputs.abs().max()))
+            return super().forward(inputs if self.training else inputs / max(peaks))
+
+    model = Observer(3, 1)
+    fedbucket.new_from_model(tmp_path / "loop", model, {"north": 20}, rounds=ROUNDS)
+    federation = Federation(tmp_path)
+    inputs, targets = draw_rows(20)
+    inputs[7] = 1e9
+    with pytest.raises(UnsupportedModel, match="keeps state"):
+        poll(federation.connect()).train(model, (inputs, targets), LOSS)
+    assert federation.count_charges() == 0
