@@ -100,7 +100,7 @@ def test_false_overrules_a_model_that_looks_trained(tmp_path, capsys):
     _, model = plan(tmp_path, build_pretrained(), pretrained=False)
     assert read_plan(model, "rates")["pretrained"] == []
     assert "0.input_scaling.scale" in layout.load(model)
-    assert "no trained tensor is taken as pretrained" in capsys.readouterr().err
+    assert "no tensor is taken as pretrained" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("choice", "names"), [(None, TRAINED), (False, ()), (["3"], ("3.bias", "3.weight"))])
