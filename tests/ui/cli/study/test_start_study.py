@@ -47,8 +47,8 @@ def test_secret_holdout_is_the_default(parties):
     assert study(parties, "next").table.holdout == "secret"
 
 
-def test_invitation_omits_the_holdout_rule(parties):
-    assert "holdout" not in json.loads((parties.root / "parent/cardio.invitation.json").read_text())["table"]
+def test_invitation_has_the_drafts_methods(parties):
+    assert json.loads((parties.root / "parent/cardio.invitation.json").read_text())["table"]["holdout"] == "secret"
 
 
 def test_draft_becomes_a_masked_study_of_the_members(parties):
