@@ -57,7 +57,7 @@ _UNSUPPORTED = {  # the explanation for an unknown argument whose name contains 
 # The second matches a column's name at the end of a message, as in "pass --target COLUMN."
 _FLAG_WITH_VALUE = re.compile(
     r"--(?P<choice_flag>task|link|model) (?P<choice>classification|regression|identity|log|additive|glm)\b"
-    r"|(?<=pass )--(?P<column_flag>category|target) (?P<column>'.*'|\".*\"|\S+)(?=\.$)"
+    r"|(?<=pass )--(?P<column_flag>category|reference|target) (?P<column>'.*'|\".*\"|\S+?)(?=\.?$)"
 )
 _ARGUMENT_BY_FIELD = {  # for a request's field, the argument that sets it, where their names differ
     "is_private": "privacy",
@@ -226,8 +226,8 @@ def _write_argument(match: re.Match[str]) -> str:
     value = match["choice"] or match["column"]
     with suppress(ValueError):  # remove the shell's quotes, or keep the value if it is not one shell word
         (value,) = shlex.split(value)
-    if flag == "category":
-        return f"categories={[value]!r}"
+    if flag in ("category", "reference"):
+        return f"{_map_flags()[f'--{flag}']}{[value]!r}"
     return f"{flag}={value!r}"
 
 

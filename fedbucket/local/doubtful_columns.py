@@ -53,7 +53,7 @@ def warn_of_doubtful_columns(federation: FederationFolder, run: RunFolder) -> li
         return []
     sentence = f"{series(names)} may be misread, which would distort the results."
     detail = "A check without noise found signs of another unit, another coding or a placeholder for missing values."
-    return [Notice("doubtful-column", sentence, detail, "`fedbucket new` and `fedbucket check` print the details.")]
+    return [Notice("doubtful-column", sentence, detail, "`fedbucket check` prints the details for each site.")]
 
 
 def with_column_warning(federation: FederationFolder, run: RunFolder) -> FederationFolder:

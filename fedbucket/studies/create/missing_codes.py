@@ -9,14 +9,16 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from datetime import date
+from itertools import chain
 
+from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.settings import Date, Table
+from fedbucket.protocol.settings import Date, Numeric, Table
 from fedbucket.table_models.proposals.request import Scope
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.number_profile import NumberProfile, confirm_placeholders
 from fedbucket.tables.detect.counting import pool_counts
-from fedbucket.tables.detect.missing_codes import USUAL_CODES, confirm_missing_codes
+from fedbucket.tables.detect.missing_codes import USUAL_CODES, confirm_missing_codes, find_missing_codes
 from fedbucket.tables.formats.normalising import parse_number
 from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.tables.schema.sites import Sites
@@ -32,10 +34,10 @@ class CodeDeclarations:
     def __init__(self, sites: Sites, scope: Scope) -> None:
         self._sites = sites
         self._task = scope.task
-        self._given = dict(scope.missing)
         self._rows: dict[str, Counter[str]] = {}  # by column and guessed code, as the files' surveys have counted them
-        for name in self._given.keys() & sites.names:
-            sites.declare_all_codes(name, self._given[name])
+        self._unmatched = {
+            name: sites.declare_all_codes(name, codes) for name, codes in scope.missing if name in sites.names
+        }
 
     def declare_in_target(self, target: str | None) -> None:
         """Declare the target's codes, which would pass for classes, as 9 does beside 0 and 1."""
@@ -101,6 +103,20 @@ class CodeDeclarations:
         }
         return {name: codes for name, codes in model_codes.items() if codes}
 
+    def add_real_values(self, table: Table, checked: Sequence[Checked]) -> Table:
+        """Return the table with the frequent values that look like codes, but that the scope's lists leave out."""
+        columns = dict(table.columns)
+        for name in self._unmatched:
+            if isinstance(column := columns.get(name), Numeric | Date):
+                by_file = self._sites.read_numbers(name)
+                profiles = [site.profiles.get(name, NumberProfile()) for site in checked]
+                rows = pool_counts(by_file) | pool_counts([profile.extremes for profile in profiles])
+                doubted = chain(*map(find_missing_codes, by_file), *map(NumberProfile.find_placeholders, profiles))
+                real = sorted({value for value in doubted if rows[value] >= MIN_PERSONS})
+                texts = tuple(_write_code(value, column.kind == "date") for value in real)
+                columns[name] = column.model_copy(update={"real_values": texts})
+        return table.model_copy(update={"columns": columns})
+
     def _declare_usual_codes(self, name: str) -> None:
         for index, codes in enumerate(confirm_missing_codes(self._sites.read_numbers(name))):
             self._declare(name, index, codes, are_days=False)
@@ -113,11 +129,16 @@ class CodeDeclarations:
             self._declare(name, index, sorted(placeholders - real_values), are_days=are_days)
 
     def _declare(self, name: str, file_index: int, values: Collection[float], *, are_days: bool) -> None:
-        for value in () if name in self._given else values:
-            code = date.fromordinal(int(value)).isoformat() if are_days else f"{value:.15g}"
-            rows = self._sites.declare_missing(name, file_index, code)
-            if rows:
+        for code in (_write_code(value, are_days) for value in values):
+            if unmatched := self._unmatched.get(name):  # probably a typing error
+                problem = f"no cell of {name!r} is {' or '.join(map(repr, unmatched))}, but {code} looks like a code"
+                raise RequestError("missing", f"{problem}. List each code that the files have, and no other")
+            if name not in self._unmatched and (rows := self._sites.declare_missing(name, file_index, code)):
                 self._rows.setdefault(name, Counter())[code] += rows
+
+
+def _write_code(value: float, is_day: bool) -> str:
+    return date.fromordinal(int(value)).isoformat() if is_day else f"{value:.15g}"
 
 
 def _is_likelier_missing(value: float, low: float, high: float) -> bool:

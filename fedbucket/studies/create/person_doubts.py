@@ -8,6 +8,7 @@ as sex, which varies, but in which the rows with one identifier agree.
 import re
 import zlib
 from collections.abc import Iterator, Sequence
+from itertools import compress
 
 import numpy as np
 
@@ -17,6 +18,7 @@ from fedbucket.tables.blocks.tally import hash_texts
 from fedbucket.tables.checks.repeats import ends_in_id, find_repeats, has_identifier_name
 from fedbucket.tables.formats.sources import Source, read_raw
 from fedbucket.tables.rows.parsing import parse_identifiers
+from fedbucket.tables.schema.calendar_years import names_time
 from fedbucket.tables.schema.persons import (
     BARE_ID,
     MIN_IDENTIFIERS,
@@ -28,6 +30,7 @@ from fedbucket.tables.schema.persons import (
 )
 from fedbucket.tables.schema.questions import Answer, Question
 from fedbucket.tables.schema.sites import Sites
+from fedbucket.tables.schema.units import names_count
 
 _INSTITUTION = re.compile(
     r"(?i)school|^sch_?id|class|universit|hospital|clinic|ward|cent(er|re)|site|firm|compan|store|team"
@@ -36,10 +39,15 @@ _INSTITUTION = re.compile(
 )
 _KIN = re.compile(r"(?i)(child|baby|infant|mother|father|resident|pupil|worker|player)[\W_]*(id|no|nr|code)")
 _HOUSEHOLD = re.compile(r"(?i)(.*[\W_])?(hh?|household)[\W_]*(id|no|nr)")  # a customer, or several persons
+_ROLE = re.compile(r"(?i)(contestant|candidate|athlete|player|runner|author|worker|pupil)([\W_]*name)?")
+_SHARED = re.compile(r"(?i)weight|(^|[\W_])(wg?t|age)$|(first|given)[\W_]*name")  # by persons who are alike
+_SEX = re.compile(r"(?i)sex|gender|(fe)?male")
 _FULL_NAME = re.compile(r"[^\W\d][^\d\s]*( [^\d\s]+){1,3}")
 _PERSONAL = re.compile(r"(?i)sex|gender|male|race|ethnic|black|birth|educ|(^|[\W_])age")
 _MIN_VALUES = 10  # a column with fewer distinct values may well be a category
 _USUAL_SHARE = 0.9  # of the values; the rest may be placeholders or typing errors
+_KEY_COLUMNS = 3  # an identifier without a telling name is expected among this many leading columns
+_MAX_INITIALS = 8  # letters; longer words under "subject" are topics
 _ATTRIBUTE_COLUMNS = 50  # attributes are sought among this many leading columns
 _COMPARED_ROWS = 20_000  # about; of larger files, the rows of some identifiers are compared
 _MIN_CHANCE_CHANGES = 8  # by chance, an attribute must be expected to change this often between an identifier's rows
@@ -69,7 +77,12 @@ def _judge(sites: Sites, persons: Persons) -> tuple[str, list[Question]] | None:
     texts = max(sites.values(name), key=len)
     are_words = sum(re.search(r"\d", text) is None for text in texts) > len(texts) / 2  # such as school subjects
     is_named = bool(names_person(name) or BARE_ID.fullmatch(name) or _KIN.fullmatch(name))
-    attributes = _find_attributes(sites, persons)
+    attributes, changing = _find_attributes(sites, persons)
+    is_unclear = BARE_ID.fullmatch(name) or len(texts) < _MIN_VALUES  # "pid" may be a party
+    if is_unclear and not attributes and any(map(_SEX.fullmatch, changing)):
+        return None  # the rows with one value are different persons
+    if name.lower() == "subject" and are_words and np.median([len(text) for text in texts]) > _MAX_INITIALS:
+        is_named = False
     if attributes and is_named and not are_words and len(texts) >= _MIN_VALUES and name not in sites.variables:
         return name, []
 
@@ -80,11 +93,14 @@ def _judge(sites: Sites, persons: Persons) -> tuple[str, list[Question]] | None:
     if not is_named and (are_words or _INSTITUTION.search(name)):  # products and schools have attributes too
         attributes = personal
     elif not (is_named or _has_id_name(name)):  # an amount determines its own logarithm
-        attributes = personal or [other for other in attributes if max(map(len, sites.values(other))) <= _MIN_VALUES]
+        few = [other for other in attributes if max(map(len, sites.values(other))) <= _MIN_VALUES]
+        traits = [other for other in few if not (names_time(other) or names_count(other))]
+        attributes = personal or (traits if are_names or name in sites.names[:_KEY_COLUMNS] else [])
     if not attributes and not is_named:
         return None
     evidence = f"agree in {(personal or attributes)[0]!r}" if attributes else "share no attribute such as sex"
-    return "", [_ask(persons, f"which {evidence}", is_likely=bool(personal or is_named or are_names) and not are_words)]
+    is_likely = is_named or are_names or not all(map(_INSTITUTION.search, personal))  # unlike "surgeon_sex"
+    return "", [_ask(persons, f"which {evidence}", is_likely=is_likely and not are_words)]
 
 
 def warn_of_identifier(table: Table, sites: Sites) -> Iterator[Notice]:
@@ -104,13 +120,13 @@ def _ask(persons: Persons, evidence: str, *, is_likely: bool) -> Question:
     name = persons.column
     rows = f"up to {persons.most_rows:,} rows" if persons.most_rows > 1 else "one row"
     text = f"{name!r} looks like an identifier, with {rows} per value, {evidence}. Does it identify a person?"
-    answers = [Answer("yes", "person", name), Answer("no, and no person has several rows", "person", "")]
+    answers = [Answer("yes", "person", name), Answer("no, count all rows as independent", "person", "")]
     return Question(name, text, answers if is_likely else answers[::-1])
 
 
 def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | None) -> list[Persons]:
     """Return the columns of identifiers that repeat, the likeliest person first."""
-    candidates = [name for name in names if _has_many_whole_values(sites, name)]
+    candidates = [name for name in names if _has_many_whole_values(sites, name) and not _SHARED.search(name)]
     found = {name for name in candidates if _has_id_name(name) or _holds_full_names(sites, name)}
     if candidates:  # that search reads every column, so it takes one file
         found.update(repeat.column for repeat in find_repeats(_find_largest(sites), None, only=candidates))
@@ -125,8 +141,8 @@ def _list_identifiers(sites: Sites, names: Sequence[str], guessed: Persons | Non
     return sorted(dict.fromkeys(repeated), key=rank)
 
 
-def _find_attributes(sites: Sites, persons: Persons) -> list[str]:
-    """Return the columns that hardly ever change between the rows of one identifier, although chance would."""
+def _find_attributes(sites: Sites, persons: Persons) -> tuple[list[str], list[str]]:
+    """Return the columns that hardly ever change between one identifier's rows, and those that change as by chance."""
     names = [name for name in sites.names[:_ATTRIBUTE_COLUMNS] if name != persons.column]
     changes = np.zeros(len(names))
     by_chance = np.zeros(len(names))
@@ -137,8 +153,8 @@ def _find_attributes(sites: Sites, persons: Persons) -> list[str]:
         for index, column in enumerate(cells):
             shares = np.unique(column, return_counts=True)[1] / max(len(column), 1)
             by_chance[index] += is_repeat.sum() * (1 - shares @ shares)
-    is_attribute = (by_chance >= _MIN_CHANCE_CHANGES) & (changes <= _ERROR_SHARE * by_chance)
-    return [name for name, flag in zip(names, is_attribute, strict=True) if flag]
+    shares = np.where(by_chance >= _MIN_CHANCE_CHANGES, changes / np.maximum(by_chance, 1), np.nan)
+    return list(compress(names, shares <= _ERROR_SHARE)), list(compress(names, shares > 1 / 2))
 
 
 def _read_groups(source: Source, persons: Persons, names: Sequence[str]) -> tuple[np.ndarray, np.ndarray]:
@@ -163,6 +179,8 @@ def _has_id_name(name: str) -> bool:
 
 def _holds_full_names(sites: Sites, name: str) -> bool:
     texts = max(sites.values(name), key=len)
+    if _ROLE.fullmatch(name):  # some may have a single name
+        return sum(text[:1].isupper() for text in texts) >= _USUAL_SHARE * len(texts)
     return sum(text[:1].isupper() and bool(_FULL_NAME.fullmatch(text)) for text in texts) >= _USUAL_SHARE * len(texts)
 
 

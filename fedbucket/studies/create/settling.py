@@ -63,6 +63,7 @@ def settle_schema(
         notices += warn_of_identifier(proposal.table, sites)
     proposal = replace(proposal, notices=tuple(notices), model_codes=codes.list_model_codes(proposal.table))
     counts = list(checked.values())
+    proposal = replace(proposal, table=codes.add_real_values(proposal.table, counts))
     proposal = add_class_rows(add_typical_sizes(proposal, counts), counts)
 
     likely_persons = {question.answers[0].value for question in questions}

@@ -80,6 +80,8 @@ def _describe_codes(column: Numeric | Category | Date) -> str:
     text = "".join(f"; {code!r} means {label!r}" for code, label in labels.items())
     if column.missing_codes:
         text += f"; missing codes {', '.join(map(repr, column.missing_codes))}"
+    if not isinstance(column, Category) and column.real_values:
+        text += f"; real values {', '.join(map(repr, column.real_values))}"
     return text
 
 

@@ -4,6 +4,7 @@
 target such as a cost, which is skewed and normally not negative.
 """
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import chain
@@ -28,6 +29,9 @@ from fedbucket.wording import percent, series
 # Shares of the target's total that a few huge values hold.
 _NOTABLE_OUTLIER_SHARE = 0.1
 _MAX_OUTLIER_SHARE = 0.25
+_DURATION = re.compile(r"(?i)\b((minute|hour|day|night|week|month|year|time)s|los|stay|length|duration|\d+[dhmy])\b")
+_PLURAL = re.compile(r"(?i)[a-z]{2}[^siu\W]s\b|children")  # such as "falls", but not "status"
+_FEW_CLASSES = 4  # a plural alone does not make so few values a count
 
 
 def _are_integers(levels: tuple[str, ...]) -> bool:
@@ -35,21 +39,27 @@ def _are_integers(levels: tuple[str, ...]) -> bool:
 
 
 def require_plain_target(table: Table, sites: Sites) -> None:
-    """Raise OpenQuestions if a target's integers, or its name, speak against the task that was guessed for it."""
+    """Ask, or raise RequestError, if a target's integers or its name speak against the task that was guessed."""
     name = table.target
     numbers = sorted(set[float]().union(*count_numbers(sites, name)))
-    if not 2 < len(numbers) <= MAX_CLASSES or not all(number.is_integer() for number in numbers):
+    if len(numbers) <= 2 or not all(number.is_integer() for number in numbers):
         return
     answers = [Answer("numbers", "task", "regression"), Answer("classes", "task", "classification")]
-    if names_codes(name):
+    words = re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name)
+    is_counted = names_count(words) or _DURATION.search(words)
+    if names_codes(name) and not is_counted:  # unlike "nights_in_hospital"
         is_plain = bool(table.classes)
         answers.reverse()
     else:
         are_usual_codes = numbers[0] <= 1 and numbers[-1] - numbers[0] < len(numbers)  # unlike 6, 8 and 10
-        is_quantity = not are_usual_codes or names_time(name) or names_count(name)
+        is_plural = len(numbers) > _FEW_CLASSES and _PLURAL.search(words)
+        is_quantity = not are_usual_codes or names_time(words) or is_counted or is_plural
         is_plain = not (is_quantity and len(table.classes) > 2 and _are_integers(table.classes))
     if not is_plain:
         values = f"{len(numbers)} different integers from {numbers[0]:.0f} to {numbers[-1]:.0f}"
+        if len(numbers) > MAX_CLASSES:
+            problem = f"{name!r} is named as a code, and its {values} are too many classes. Choose another target"
+            raise RequestError("target", f"{problem}, or pass --task regression if they are quantities")
         raise stop_for([Question(name, f"{name!r} has {values}. Are they numbers, or classes?", answers)])
 
 

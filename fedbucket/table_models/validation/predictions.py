@@ -300,11 +300,13 @@ def _evaluate_steps(steps: Steps, values: Floats, below: float) -> Floats:
 
 
 def _select_readings(table: Table, fitted: Table) -> dict[str, Numeric | Category | Date]:
-    """Return the columns without their labels, a confirmed unit, and the missing codes that `fitted` lacks."""
+    """Return the columns without their labels, confirmations, and the missing codes that `fitted` lacks."""
     columns = dict(table.without_labels().columns)
     for name, column in columns.items():
         if isinstance(column, Numeric):
             columns[name] = column.model_copy(update={"same_unit": False})
+        if not isinstance(column, Category):
+            columns[name] = columns[name].model_copy(update={"real_values": ()})
         if name in fitted.columns:  # the new rows may have further codes
             codes = tuple(code for code in fitted.columns[name].missing_codes if code in column.missing_codes)
             columns[name] = columns[name].model_copy(update={"missing_codes": codes})

@@ -13,6 +13,7 @@ from fedbucket.protocol.settings.fields import LARGEST, SMALLEST
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.number_profile import MAX_SCALE_POINTS, NumberProfile, measure_size
 from fedbucket.tables.detect.file_section import column_heading
+from fedbucket.tables.formats.normalising import parse_number
 from fedbucket.tables.schema.value_counts import MIN_PERSONS
 from fedbucket.wording import format_compact
 
@@ -136,7 +137,8 @@ def _describe_follow_up(name: str, table: Table, profile: NumberProfile) -> str 
     if table.survival is None or table.survival.time != name or not profile.rows:
         return None
     grid = table.survival.grid
-    longest = max(profile.extremes.keys() - profile.find_placeholders())
+    real = {grid[-1], *map(parse_number, getattr(table.columns[name], "real_values", ()))}  # such as a day of censoring
+    longest = max(profile.extremes.keys() - (set(profile.find_placeholders()) - real))
     if longest > grid[0] or longest == grid[-1]:  # a grid may have a single step
         return None
     return f"ends at {longest:g}, within the first step of the study's time grid (0 to {format_compact(grid[0])})"

@@ -18,6 +18,7 @@ import numpy as np
 
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, FileFormat, Table
+from fedbucket.protocol.settings.tables.columns import Column
 from fedbucket.tables.detect.counting import count_rows
 from fedbucket.tables.detect.label_headers import declare_labelled_names
 from fedbucket.tables.detect.layout import Layout, detect_layout, skip_asides, survey_rows
@@ -141,7 +142,7 @@ def detect(
     _detect_decimal(detection, numeric_columns)
     _detect_dates(detection, date_formats, are_known_dates=table is not None)
     for name in numeric_columns:
-        _note_missing_codes(detection, name, table.columns[name].missing_codes if table else ())
+        _note_missing_codes(detection, name, table.columns[name] if table else None)
     return detection
 
 
@@ -401,11 +402,13 @@ def read_numbers(detection: Detection, name: str) -> Counter[float]:
     return numbers
 
 
-def _note_missing_codes(detection: Detection, name: str, agreed_codes: Sequence[str]) -> None:
+def _note_missing_codes(detection: Detection, name: str, column: Column | None) -> None:
     numbers = read_numbers(detection, name)
-    for code in agreed_codes:
+    for code in column.missing_codes if column else ():
         del numbers[parse_number(code)]
-    detection.codes[name] = [] if detection.declared.column(name).has_no_codes else find_missing_codes(numbers)
+    doubted = [] if detection.declared.column(name).has_no_codes else find_missing_codes(numbers)
+    real = set(map(parse_number, getattr(column, "real_values", ())))
+    detection.codes[name] = [value for value in doubted if value not in real]
     codes = [f'"{code:.15g}"' for code in detection.codes[name]]
     if codes:
         detection.notes[name] = (

@@ -6,14 +6,16 @@ from collections import Counter
 
 from fedbucket.protocol.settings import Numeric, Table
 from fedbucket.tables.detect.counting import pool_counts
+from fedbucket.tables.formats.cells import is_identifier_name
 from fedbucket.tables.schema.code_systems import names_code_system
+from fedbucket.tables.schema.persons import names_person
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.value_counts import count_numbers
 
 _CODE_NAME = re.compile(r"(?i)(?<!of[ _])code_?\d*$")  # "ward_code", but not "lines_of_code"
 _GROUP_NAME = re.compile(
     r"(?i)(.*[\W_])?(state|region|zone|district|county|country|city|site|cent(er|re)|inst|institution|hospital|clinic"
-    r"|ward|school|firm|sector|industry|occupation|department|type|class|category|group|cluster|label|id)"
+    r"|location|village|ward|school|firm|sector|industry|occupation|department|type|class|category|group|cluster|label|id)"
 )
 _MIN_CODES = 8  # fewer distinct values are taken for codes only if the column's name says so
 _MIN_DIGITS = 3
@@ -23,8 +25,11 @@ _MAX_ROUND_SHARE = 0.7  # if a larger share of the values ends in 0, 5 or 9, the
 
 
 def names_codes(column: str) -> bool:
-    """Return whether a column's name suggests that its numbers stand for places, institutions or other groups."""
-    return names_code_system(column) or bool(_CODE_NAME.search(column) or _GROUP_NAME.fullmatch(column))
+    """Return whether a column's name suggests that its numbers stand for persons, places or other groups."""
+    is_identifier = names_person(column) or is_identifier_name(column)
+    return (
+        is_identifier or names_code_system(column) or bool(_CODE_NAME.search(column) or _GROUP_NAME.fullmatch(column))
+    )
 
 
 def find_numeric_codes(sites: Sites, table: Table) -> dict[str, str]:

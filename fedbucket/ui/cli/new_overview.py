@@ -37,6 +37,7 @@ Main options:
   --from TABLE…            Files, folders or bucket URLs, one per site.
   --dictionary FILE|URL    Instead: a data dictionary, or the shared bucket.
   --target COLUMN[=LEVEL]  The outcome, and its event.
+  --missing COLUMN=CODES   Its codes for a missing value, as in age=-9,99.
   --model MODEL            One of additive, logistic, linear, mlp, trees, glm.
   --epsilon E              The privacy loss. Smaller protects better.
   --no-privacy             No differential privacy: exact results.

@@ -86,7 +86,7 @@ class TestAsking:
     def test_a_terminal_prompts(self, monkeypatch):
         monkeypatch.setattr("fedbucket.ui.cli.study.new_questions.is_interactive", lambda: True)
         write_sites(days=DAYS, time=1 + ROW % 50, died=choose([1, 2]))
-        result = new("--time", "time", "--event", "died", "--no-privacy", input="2\n2\n")
+        result = new("--time", "time", "--event", "died", "--no-privacy", input="2\nmissing\n")
         assert "'days' is 90 in 25.0" in result.output
         table = tomllib.loads(Path("study/federation.toml").read_text())["table"]
         assert table["survival"]["event"] == "1"
@@ -152,7 +152,30 @@ class TestMissingCodes:
         write_sites(days=DAYS)
         assert "90" not in new("--target", "died", "--missing", "days=").output
         assert "missing value" not in text(run("check", "study/federation.toml", "study/clients/north.toml"))
-        assert "missing value" in " ".join(assess(Path("north.csv"), draft(missing={"days": []})).notes)
+
+    def test_a_member_is_warned_only_of_codes_that_the_study_does_not_confirm(self):
+        change = choose([-1, 0, 0, 0, 1, 2, 3])
+        write_sites(days=DAYS, change=change, skin=np.where(ROW == 7, 99, 20 + ROW % 17))
+        table = draft(missing={"days": [], "change": [], "skin": []})
+        assert [table.columns[name].real_values for name in ("days", "change", "skin")] == [("90",), ("-1",), ()]
+        assert "real_values" not in table.columns["skin"].model_dump()
+        write_sites(days=DAYS, change=np.where(ROW % 10, change, 999), skin=20 + ROW % 17)
+        notes = " ".join(assess(Path("north.csv"), table).notes)
+        assert 'missing = ["999"]' in notes
+        assert "'days'" not in notes
+
+    @pytest.mark.parametrize("last_day", [90, 93])
+    def test_a_real_day_of_censoring_ends_the_follow_up(self, last_day):
+        write_sites(days=np.where(ROW % 3, 1 + ROW % 7, last_day), died=np.sign(ROW % 3))
+        table = draft(target=None, time="days", event="died", privacy=False, missing={"days": []})
+        table = table.model_copy(update={"survival": table.survival.model_copy(update={"grid": (30.0, 60.0, 90.0)})})
+        assert "'days'" not in " ".join(assess(Path("north.csv"), table).notes)
+
+    @pytest.mark.parametrize("codes", [[-9, 999], "-9,99"], ids=str)
+    def test_a_mistyped_code_does_not_hide_the_real_one(self, codes):
+        write_sites(pain=np.select([ROW % 20 == 0, ROW % 20 == 1], [99, -9], ROW % 11))
+        with pytest.raises(RequestError, match=r"no cell of 'pain' is '(999|-9,99)', but -?9+ looks like a code"):
+            draft(missing={"pain": codes})
 
     @pytest.mark.parametrize(
         ("options", "problem"),
@@ -208,8 +231,37 @@ class TestPersons:
     def test_a_named_person_needs_an_attribute(self, name):
         write_sites(**{name: ROW // 3, "sex": self.SEX})
         assert draft().person == name
-        write_sites(**{name: ROW // 3, "sex": choose(["f", "m"])})
+        write_sites(**{name: ROW // 3})
         assert ask() == [[f"--person {name}", "--person ''"]]
+
+    def test_an_id_whose_rows_differ_in_sex_is_no_person(self):
+        write_sites(id=ROW // 3, sex=choose(["f", "m"]))
+        assert draft().person is None
+        write_sites(patient_id=ROW // 3, sex=choose(["f", "m"]))
+        assert ask() == [["--person patient_id", "--person ''"]]
+
+    def test_a_surgeons_own_sex_does_not_make_a_person_likelier(self):
+        write_sites(surgeon_id=ROW // 3, surgeon_sex=self.SEX)
+        assert ask() == [["--person ''", "--person surgeon_id"]]
+
+    def test_contestants_may_have_single_names(self):
+        names = np.repeat([f"{first}n{last}" for first in "ABCDEFGHIJ" for last in "abcdefghij"], 3)
+        write_sites(contestant=names, won=self.SEX == "f")
+        assert ask() == [["--person contestant", "--person ''"]]
+
+    @pytest.mark.parametrize(
+        "columns",
+        [
+            {"weight": 1000 + ROW // 3, "sex": SEX},
+            {"brood": ROW // 3, "year": np.where(SEX == "f", 1995, 1996)},
+            {"rooms": choose([1, 2, 3]), "tax": 200 + ROW // 3, "is_urban": SEX == "f"},
+            {"subject": ["Studies of " + "".join(chr(97 + int(d)) for d in str(n)) + " (general)" for n in ROW // 3]},
+        ],
+        ids=["sampling weight", "only a time", "a late measurement", "topics"],
+    )
+    def test_weak_evidence_gets_no_question(self, columns):
+        write_sites(**columns)
+        assert draft().person is None
 
     @pytest.mark.parametrize("name", ["surgeon_id", "hospital_no", "clinic_number", "reward_id", "mom"])
     def test_another_column_is_asked_about_only_with_an_attribute(self, name):
@@ -275,10 +327,24 @@ class TestTargets:
         assert ask(target="age") == [["--task regression", "--task classification"]]
         assert draft(target="age", task="classification").classes == tuple(map(str, values))
 
-    @pytest.mark.parametrize("name", ["week", "n_visits"])
+    @pytest.mark.parametrize(
+        "name", ["week", "n_visits", "nights_in_hospital", "HospitalDays", "los", "active_7d", "falls"]
+    )
     def test_a_time_or_a_count_may_be_a_number(self, name):
-        write_sites(**{name: choose([0, 1, 2, 3])})
+        write_sites(**{name: choose(np.arange(1, 9))})
         assert ask(target=name) == [["--task regression", "--task classification"]]
+
+    @pytest.mark.parametrize("name", ["LOCATION", "school", "patnr"])
+    def test_too_many_codes_are_no_number(self, name):
+        write_sites(**{name: choose(np.arange(1, 90))})
+        with pytest.raises(RequestError, match="is named as a code"):
+            draft(target=name)
+        assert draft(target=name, task="regression").task == "regression"
+
+    def test_a_regression_of_a_small_count_names_the_families(self):
+        write_sites(nights=choose(np.arange(1, 9)))
+        with pytest.raises(RequestError, match=r"family: is missing.*poisson.*gaussian"):
+            draft(target="nights", **GLM)
 
     @pytest.mark.parametrize("name", ["Zone", "home_state", "ward_code"])
     def test_many_integers_that_are_named_as_codes_may_be_classes(self, name):
@@ -313,6 +379,12 @@ class TestTargets:
 
 
 class TestInputs:
+    def test_python_is_told_how_to_pass_a_reference(self):
+        write_sites(pain=ROW % 5)
+        with pytest.warns(fedbucket.StudyWarning, match=r"pass references=\['pain=0'\]"):
+            draft(**GLM)
+        assert draft(references=["pain=0"], **GLM).columns["pain"].kind == "category"
+
     @pytest.mark.parametrize(("name", "inputs"), [("dose", ["dose", "bmi"]), ("week", None)])
     def test_a_sequence_is_no_row_number_if_it_is_named_or_a_time(self, name, inputs):
         write_sites(**{name: 1 + ROW % (ROWS // 2), "line": ROW})

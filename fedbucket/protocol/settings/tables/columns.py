@@ -26,6 +26,7 @@ def _check_date_format(date_format: str) -> str:
 
 
 MissingCodes = Annotated[tuple[Text, ...], Field(exclude_if=lambda codes: not codes)]
+RealValues = MissingCodes
 LevelLabels = Annotated[dict[Text, Label], Field(exclude_if=lambda labels: not labels)]
 
 
@@ -53,6 +54,8 @@ class Numeric(Document):
     """The unit for a column stored as a duration in the file. None keeps Parquet's own unit, such as microseconds."""
     missing_codes: MissingCodes = ()
     """Values that stand for a missing one at every site, such as "-99"."""
+    real_values: RealValues = ()
+    """Values that look like such codes, but are confirmed to be real. That changes only warnings."""
     level_labels: LevelLabels = Field({})
     """The labels of some values, such as { 0 = "none" }. A file may have them instead of those numbers."""
 
@@ -93,6 +96,8 @@ class Date(Document):
     """With "column", a missing date gets its own indicator; None encodes it as the middle of the range."""
     missing_codes: MissingCodes = ()
     """Values that stand for a missing date at every site, such as "1900-01-01"."""
+    real_values: RealValues = ()
+    """Values that look like such codes, but are confirmed to be real. That changes only warnings."""
 
 
 Column = Annotated[Numeric | Category | Date, Field(discriminator="kind")]

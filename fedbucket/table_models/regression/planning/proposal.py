@@ -470,6 +470,13 @@ def _adapt_files(
     family = request.choose_family(has_classes=bool(proposed.classes))
     if family == "binomial" and len(proposed.classes) > 2:
         file_survey.require_one_coding(sites, target, "target")
+        if request.family is None and event_levels is None and all(map(str.isdigit, proposed.classes)):
+            raise RequestError(
+                "family",
+                f"is missing: {target!r} has {len(proposed.classes)} different integers. Choose poisson for a count, "
+                "or gaussian for another number. If only two are answers, list the others as missing codes",
+                related=["missing"],
+            )
     if event_levels is not None:
         columns[target] = {"kind": "category", "levels": event_levels}
     elif family != "binomial":

@@ -29,7 +29,9 @@ def prepare_asking(
 def _prompt(question: Question) -> Answer:
     lines = [f"  {number}  {line}" for number, line in enumerate(question.list_answers(Answer.as_flag), start=1)]
     click.echo(escape_invisible("\n".join([question.text, *lines])))
-    answer = question.answers[click.prompt("Answer", default=1, type=click.IntRange(1, len(lines))) - 1]
+    choices = {str(number): answer for number, answer in enumerate(question.answers, start=1)}
+    choices |= {answer.meaning.partition(",")[0]: answer for answer in question.answers}
+    answer = choices[click.prompt("Answer", "1", type=click.Choice(choices, case_sensitive=False), show_choices=False)]
     click.echo()
     if answer.field is None:
         raise FedbucketError(f"nothing was written: convert {question.column!r} to one unit, and repeat the command")
