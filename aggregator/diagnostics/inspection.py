@@ -70,12 +70,13 @@ class Blocking:
 
     Attributes:
         awaited: the kind of answer that is missing. "shares" is the answer to the request to unmask the sum.
+            "departure" is awaited from a client whose approval has expired before the start.
         since: seconds since the parent started waiting.
         limit: seconds after which the parent stops waiting.
         starts_at: when a study that has enough approvals starts without these clients, in seconds since 1970.
     """
 
-    awaited: Literal["decision", "heartbeat", "update", "shares"]
+    awaited: Literal["decision", "departure", "heartbeat", "update", "shares"]
     clients: list[str]
     since: float
     limit: float

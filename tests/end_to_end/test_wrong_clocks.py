@@ -2,15 +2,19 @@
 
 from contextlib import suppress
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from fedbucket.aggregator.diagnostics.blockers import with_blockers
 from fedbucket.aggregator.diagnostics.study_view import study_status
 from fedbucket.client.consortium import relay
 from fedbucket.protocol import keys
 from fedbucket.protocol.clock_readings import DAY, HOUR
 from fedbucket.protocol.errors import ExpiryUnconfirmed
 from fedbucket.protocol.stores import exists
+from fedbucket.studies.monitor.status_text import status_table
+from fedbucket.ui.console.consortium_view import _choose_next_step
 from tests.support.studies.consortium import MASKED, Consortium
 
 STUDY = "grove.first"
@@ -85,7 +89,7 @@ def test_an_expired_approval_starts_no_study():
     status = study_status(consortium.bucket, settings)
     assert status.waiting
     assert [standing.state for standing in status.decisions] == ["expired", "approved", "approved"]
-    with pytest.raises(ExpiryUnconfirmed, match=r"\d\d:\d\d UTC by this machine's clock, which shows .* UTC"):
+    with pytest.raises(ExpiryUnconfirmed, match=r"expired on .* UTC, so nothing is sent.* If it is not .* UTC now"):
         relay.prepare_study(consortium.member("alder"), STUDY)
     for _ in range(25):
         poll_ahead(consortium, 0)
@@ -94,6 +98,18 @@ def test_an_expired_approval_starts_no_study():
     assert consortium.ending(settings) == ("declined", 0)
     assert not any(consortium.charged_rounds(settings).values())
     consortium.assert_clean()
+
+
+def test_nobody_is_asked_to_decide_again_after_an_expiry():
+    consortium, settings = approve_after_an_expiry()
+    status = with_blockers(consortium.bucket, settings, study_status(consortium.bucket, settings))
+    members, parent = SimpleNamespace(members=["alder"]), SimpleNamespace(last_seen=0, is_silent=False)
+    step = _choose_next_step("", members, parent, [SimpleNamespace(status=status)])
+    assert step.title == "ask alder to withdraw, or stop the study"
+    for text in (status_table(status), step.reason):
+        assert "The approval of alder has expired" in text
+        assert f"start --from {STUDY}" in text
+        assert "decision" not in text
 
 
 def test_an_expiry_by_a_wrong_clock_only_delays_the_start():

@@ -37,10 +37,10 @@ def require_unexpired(member: Member, federation: str, expires_at: int) -> None:
     now = member.clock()
     if now >= expires_at:
         raise ExpiryUnconfirmed(
-            f"the approval of {federation} expired on {format_time(expires_at)} by this machine's clock, which shows "
-            f"{format_time(now)}, so nothing is sent. If the clock is wrong, correct it and the study continues. "
-            f"Otherwise {member.id} leaves the study, and frees any reserved budget, after a day of polls, or at once "
-            "with `fedbucket withdraw`"
+            f"the approval of {federation} expired on {format_time(expires_at)}, so nothing is sent. {member.id} "
+            "leaves the study, and frees any reserved budget, after a day of polls, or at once with `fedbucket "
+            f"withdraw`. The coordinator can ask again by `fedbucket start --from {federation}`. If it is not "
+            f"{format_time(now)} now, correct this machine's clock and the study continues"
         )
 
 

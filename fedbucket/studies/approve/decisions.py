@@ -91,6 +91,8 @@ def require_undecided(member: Member, study: str) -> None:
         message = f"{member.id} has already decided on {study}: {decision}. That cannot be changed."
         if decision == "approved":
             message += " To leave the study, run `fedbucket withdraw`. To accept a changed table, add --confirm-table."
+        elif decision == "expired":
+            message += f" Run `fedbucket withdraw`. The coordinator can ask again by `fedbucket start --from {study}`."
         raise ConsentRefused(message)
     if not is_waiting(member.state, study):
         raise ConsentRefused(f"{study} no longer waits for approvals: it has started or ended")

@@ -14,12 +14,12 @@ from fedbucket.protocol.versions import is_older
 from fedbucket.studies.members.liveness_text import describe_age
 from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.monitor.spending import TableSpending, sum_spending
-from fedbucket.studies.monitor.status_text import OVERDUE
+from fedbucket.studies.monitor.status_text import OVERDUE, describe_expiry
 from fedbucket.ui.console.study_rows import is_held_up
 from fedbucket.wording import count, format_wait, join_first_few
 
-# The noun that the console shows for each value of `blocking.awaited` in a study's status.
-_AWAITED = {"decision": "decision", "heartbeat": "heartbeat", "update": "update", "shares": "unmasking answer"}
+# The noun that the console shows for a value of `blocking.awaited`, if it is not that value itself.
+_AWAITED = {"departure": "withdrawal", "shares": "unmasking answer"}
 
 
 @dataclass(frozen=True)
@@ -95,8 +95,8 @@ def _list_tables(member: MemberEntry, offers: Sequence[Offer]) -> list[str]:
 def _list_awaited(client: str, studies: Sequence[StudyDetails]) -> list[str]:
     """Return the answers that the studies are waiting for from a member, as phrases such as "2 decisions"."""
     blockings = [details.status.blocking for details in studies if details.status and details.status.blocking]
-    awaited = Counter(_AWAITED[blocking.awaited] for blocking in blockings if client in blocking.clients)
-    return [count(number, noun) for noun, number in awaited.items()]
+    awaited = Counter(blocking.awaited for blocking in blockings if client in blocking.clients)
+    return [count(number, _AWAITED.get(noun, noun)) for noun, number in awaited.items()]
 
 
 def _choose_next_step(url: str, members: Members, parent: Presence, studies: Sequence[StudyDetails]) -> NextStep:
@@ -123,11 +123,14 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
         needs_reminder = is_proposed or is_held_up(status)
         if blocking is None or not needs_reminder:
             continue
+        reason = f"The study has waited for {format_wait(blocking.since)}."
         if blocking.awaited == "decision":
             action = "to decide"
+        elif blocking.awaited == "departure":
+            action = "to withdraw, or stop the study"
+            reason = describe_expiry(status.federation, blocking.clients)
         else:
             action = "to look at their console"
-        reason = f"The study has waited for {format_wait(blocking.since)}."
         return NextStep(f"ask {join_first_few(blocking.clients)} {action}", reason, study=status.federation)
 
     if statuses:

@@ -134,8 +134,8 @@ def command(
 
     CLIENT is a member's client.toml. The study defaults to the only one that awaits you. Prints a summary, and with
     --show everything. An approval holds for the reviewed table, and reserves the study's privacy cost until the study
-    ends, you withdraw, or the approval expires. Exits with 1 if no decision was recorded, except with --show, which
-    prints the member list's fingerprint even if no study awaits you.
+    ends, you withdraw, or the approval has been expired for up to a day of polls. Exits with 1 if no decision was
+    recorded, except with --show, which prints the member list's fingerprint even if no study awaits you.
     """
     _check_options(click.get_current_context().params)
     can_ask = is_interactive() and not as_json
