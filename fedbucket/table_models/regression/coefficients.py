@@ -108,6 +108,7 @@ class Estimates(Document):
         log_likelihood, deviance, aic, dispersion: goodness-of-fit statistics, for a fit without noise (see `Goodness`).
         spreads: for each numeric input, the typical distance of its values from their centre.
         curve_rows: the number of rows in each survival curve's group.
+        doubtful_ends: by group, the last time of a curve whose follow-up seems to end before that time.
         by_site: with `table.per_site`, each site's own estimates.
         missing: the sites whose rows are in neither the coefficients nor `rows`.
         missing_from_curves: the sites whose rows are in neither the curves nor `curve_rows`.
@@ -129,6 +130,7 @@ class Estimates(Document):
     dispersion: float | None = None
     spreads: dict[str, float] = {}  # noqa: RUF012 - pydantic copies it
     curve_rows: dict[str, float] = {}  # noqa: RUF012
+    doubtful_ends: dict[str, float] = Field(default={}, exclude_if=lambda ends: not ends)
     by_site: tuple[SiteEstimate, ...] = ()
     missing: MissingSites | None = Field(default=None, exclude_if=lambda missing: missing is None)
     missing_from_curves: MissingSites | None = Field(default=None, exclude_if=lambda missing: missing is None)

@@ -92,6 +92,7 @@ def estimate(model: RegressionModel) -> Estimates:
         notes=tuple(list_notes(model)),
         spreads=dict(zip(model.design.numbers, fit.scales.tolist(), strict=True)),  # by numeric column
         curve_rows=curve_rows,
+        doubtful_ends=LifeTable(table).find_doubtful_ends(model.state) if table.survival else {},
         by_site=tuple(estimate_by_site(model, misread_terms)),
         missing=model.attendance.fit,
         missing_from_curves=model.attendance.curves if curve_points else None,

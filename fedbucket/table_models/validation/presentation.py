@@ -153,8 +153,16 @@ class _ValidationView:
         value, space, ending = _format_figure(first, overall.metrics[first], self.interval_label).partition(" ")
         if others:
             second = others[0]
-            ending += f", and {_phrase(second)} was {_format_figure(second, overall.metrics[second])}"
-        return Answer(f"In {rows}, ", f"{_phrase(first)} was {value}", f"{space}{ending}.")
+            ending += f", and {self._phrase_with_horizon(second)} was {_format_figure(second, overall.metrics[second])}"
+        return Answer(f"In {rows}, ", f"{self._phrase_with_horizon(first)} was {value}", f"{space}{ending}.")
+
+    def _phrase_with_horizon(self, name: str) -> str:
+        section = section_of(self.names.settings.table) if self.names.settings.table else None
+        if not (section and section.time and section.horizon) or name == "concordance":  # it uses all follow-up
+            return _phrase(name)
+        horizon, unit = format_compact(section.horizon), self.names.unit(section.time)
+        when = f"{horizon} {unit}" if unit else f"{self.names.phrase(section.time)} = {horizon}"
+        return f"{_phrase(name)} up to {when}"
 
     def _estimates_by_site(self, name: str) -> dict[str, Estimate]:
         """Return the estimates of the figure `name`, by site. Sites without an estimate are left out."""

@@ -51,3 +51,25 @@ def test_no_median_lies_beyond_follow_up(grid, follow_up, deaths, is_known):
         assert median is None
         assert curves.table(()).rows[-1].cells[0].startswith("not known")
         assert any("The median is not known" in notice.sentence for notice in curves.list_notices())
+
+
+@pytest.mark.parametrize("follow_up", [70, 200])
+def test_the_headline_names_an_extrapolation(follow_up):
+    survival = Survival(time="months", event="yes", grid=(24, 48, 120), horizon=120)
+    life_table = LifeTable(SimpleNamespace(survival=survival, target="died", classes=("no", "yes")))
+    times = np.arange(1000) / 4
+    values = {"months": np.minimum(times, follow_up), "died": times < follow_up}
+    rows = type("Rows", (list,), {"values": values, "weights": np.ones(1000)})(times)
+    state = {"curves.counts": life_table.sum_rows(rows), "curves.noise_sd": np.zeros(1)}
+    points = [CurvePoint(group="", **point._asdict()) for point in life_table.curves(state)[""]]
+    estimates = SimpleNamespace(curves=points, doubtful_ends=life_table.find_doubtful_ends(state))
+    headline = str(Curves(survival, estimates, NAMES)._state_survival())
+    assert headline.startswith("At 120 months")
+    assert ("extrapolation" in headline) == (follow_up < 120)
+
+
+def test_a_median_in_the_grids_last_step_asks_for_a_longer_grid():
+    point = CurvePoint(group="", time=60, survival=0.48, low=0.4, high=0.55, at_risk=600)
+    estimates = SimpleNamespace(curves=[point], curve_rows={"": 1000})
+    (notice,) = Curves(Survival(time="months", event="yes", grid=(60,)), estimates, NAMES).list_notices()
+    assert "a longer or finer grid" in notice.sentence

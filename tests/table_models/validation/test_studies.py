@@ -15,6 +15,7 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.versions import read_requirement
+from fedbucket.reports.content.reader import read_result
 from fedbucket.table_models.proposals.request import Scope
 from fedbucket.table_models.validation.proposal import ValidationRequest
 from fedbucket.tables.rows.inclusion import parse_criteria, with_criteria
@@ -118,6 +119,7 @@ def test_a_cox_model_needs_a_horizon_and_no_privacy(frames):
     for options, advice in (((), "--horizon"), (("--horizon", 200), "--no-privacy")):
         assert advice in text(run("new", "refused", "--validate", "cox", *options, "--from", "west.csv"))
     _, summary = run_exact_study("check", "--validate", "cox", "--horizon", 200, "--no-per-site")
+    assert "observed over expected up to days = 200 was" in str(read_result(summary).answer)
     validation = summary["validation"]
     assert validation["sites"] == {}
     assert summary["settings"]["secure_aggregation"] is not None

@@ -81,7 +81,10 @@ def test_a_validation_is_private_and_names_its_model(hospitals, lyon):
 
 @pytest.mark.parametrize(("option", "horizon"), [("", 12), ("--horizon 24", 24)])
 def test_a_validation_takes_the_studys_horizon(hospitals, option, horizon):
-    hospitals.parent(f"start --validate survival --name at-{horizon} --set privacy.mechanism=none --yes {option}")
+    options = f"--name at-{horizon} --set privacy.mechanism=none --yes {option}"
+    preview = hospitals.parent(f"start --validate survival {options}")
+    assert f"up to the horizon {horizon}" in preview
+    assert "horizon” is no longer set" not in preview
     assert read_settings(hospitals.store, f"cardio.at-{horizon}").table.validation.horizon == horizon
 
 

@@ -87,6 +87,8 @@ class Curves:
             when = f"At {format_compact(time)} {self.unit}"
         else:
             when = f"At {self.names.phrase(self.survival.time)} = {format_compact(time)}"
+        if time in self.estimates.doubtful_ends.values():
+            when += ", by extrapolation since follow-up seems to end earlier"
         if self.survival.group is None:
             overall = shares[""]  # without a group column, the only curve has an empty name
             value, interval = _format_value_and_interval(overall)
@@ -181,9 +183,10 @@ class Curves:
             subject = f" with {self.names.condition(self.survival.group, group)}" if self.survival.group else ""
             end = f"{format_compact(curve[-1].time)} {self.unit or ''}".rstrip()
             if curve[-1].survival <= 0.5:
-                sentence = f"The median{subject} is not known, because follow-up may end before {end}."
+                grid = "a longer or finer grid" if curve[-1].time == self.survival.grid[-1] else "a finer grid"
+                sentence = f"The median{subject} is not known without {grid}, because follow-up may end before {end}."
                 reason = "The curve crosses one half only in its last step, later than follow-up is known to reach."
-                yield Notice("withheld", sentence, reason, "A grid with shorter steps may show it.")
+                yield Notice("withheld", sentence, reason)
             elif curve[-1].time < self.survival.grid[-1]:
                 sentence = f"The median{subject} is not known, because the curve ends at {end}."
                 yield Notice("withheld", sentence, cause, "A grid with shorter steps may reach further.")
