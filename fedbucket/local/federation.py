@@ -93,16 +93,19 @@ class LocalFederation:
         self._worker_deaths = 0  # how often a worker process has died since a job last returned
         self._pending_at_death: set[Future[JobResult]] = set()  # the jobs that were pending when a worker last died
 
-    def run(self, init: bytes | None) -> None:
+    def run(self, init: bytes | None, first_note: str | None = None) -> None:
         """Run until the final model exists.
 
         Args:
             init: the weight file of global model 0; None uses the task's initial weights.
+            first_note: shown as soon as the parent bucket holds the federation.
 
         Raises:
             RunStopped: a person must act before the run can continue. A rerun then resumes it from its buckets.
         """
         self._start_or_resume(init)
+        if first_note:
+            self._progress.note(first_note)
         self._evaluate_missing()
         while self._evaluation_jobs or not exists(self._store, str(keys.Finished(self._settings.name))):
             for delivery in self._queue.due(time.monotonic()):

@@ -128,8 +128,9 @@ def run_federation(
 
     with _sharing_accountant_cache(run):
         _print_launch_notes(folder, run, progress, has_started=has_started, is_charged=charge_ledgers)
-        if not simulate and not run.summary.exists():
-            progress.note(f"live page: {shell.join(['fedbucket', 'watch', os.path.relpath(run.path), '--web'])}")
+    live_page = None
+    if not simulate and not run.summary.exists():
+        live_page = f"live page: {shell.join(['fedbucket', 'watch', os.path.relpath(run.path), '--web'])}"
 
     faults = None if chaos is None else Chaos(chaos)
     queue: Queue[ObjectCreated] = Queue(faults)
@@ -142,7 +143,7 @@ def run_federation(
         if not exists(run.parent, str(keys.Finished(settings.name))):
             executor.prepare(while_waiting=partial(_precompute_epsilons, settings, folder.clients))
         initial_model = executor.call("first_model", init.resolve()) if init else None
-        LocalFederation(folder, run, executor, queue, progress).run(initial_model)
+        LocalFederation(folder, run, executor, queue, progress).run(initial_model, first_note=live_page)
 
         folder = with_column_warning(folder, run)
         extra_fields = _NO_TASK_FILE if tasks is not None else None

@@ -41,7 +41,7 @@ PAUSED = 75  # EX_TEMPFAIL of sysexits.h: the same command resumes the run
 # Explanations of the causes in `RunOutcome.never_averaged`. Each is printed in parentheses after its cause.
 _CAUSES: Mapping[str, str] = {
     "rejected: non-finite": "NaN or infinity: use a smaller learning_rate, or look for NaN in the data",
-    "withdrawn": "no round was both approved and within the privacy budget, or the coordinator withdrew it",
+    "withdrawn": "it withdrew or was withdrawn, or no round was both approved and within the privacy budget",
     "absent": "the rounds closed without an answer",
     "left out": "by the strategy",
     "void": "the round gave no average; the report shows why",
@@ -130,7 +130,7 @@ class RunOutcome:
     def _describe_model_problems(self) -> Iterator[str]:
         """Yield the problems of the last model. A study that averaged no update has no model to check."""
         if not self.rounds:
-            yield "The study did not start, so there is no model and no budget was spent."
+            yield "The study did not start, so there is no result and no budget was spent."
         if not self.learned:
             return
         if self.moved and not self.fitted:
@@ -165,7 +165,7 @@ class RunOutcome:
     def _describe_never_averaged(self) -> str:
         details = self._describe_causes()
         if not self.learned:
-            return f"No round was averaged, so nothing was learned: the last model is the first one. {details}."
+            return f"No round was averaged, so nothing was learned. {details}."
         return f"{len(self.never_averaged)} of {len(self.clients)} sites took no part in the model. {details}."
 
 

@@ -102,7 +102,7 @@ def explain_no_answer(run: RunFacts) -> str:
             return "No round was run."
         return "No round has closed yet."
     if not run.trained:
-        return "No round averaged an update: the final model is the untrained initial model."
+        return "No round averaged an update, so there is no result."
     if run.finished:
         return "There is no result."
     return "The answer and the baselines follow once the run has finished."

@@ -169,7 +169,7 @@ def describe_protocol(run: RunFacts, settings: FederationSettings | None, summar
     if run.shares_metrics_openly:
         guarantee_clause = ", outside the privacy guarantee" if run.private else ""
         yield f"The sites also shared their own metrics of each round without noise{guarantee_clause}."
-    if run.version:
+    if run.version and not lacks_result(run):
         yield f"The results were computed with fedbucket {run.version}."
 
 

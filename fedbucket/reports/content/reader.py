@@ -28,7 +28,7 @@ from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content import methods
 from fedbucket.reports.content.baselines import present_comparison
-from fedbucket.reports.content.ending import ending, lacks_result
+from fedbucket.reports.content.ending import ending, lacks_result, never_started
 from fedbucket.reports.content.facts import RunFacts, read
 from fedbucket.reports.content.lines import privacy_of
 from fedbucket.reports.content.round_findings import describe_participation, is_incomplete
@@ -93,7 +93,7 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
             *findings.methods,
             *comparison.methods,
             *methods.describe_protocol(run, settings, summary),
-            privacy.sentence,
+            *([] if never_started(run) else [privacy.sentence]),
         ),
         privacy=privacy,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import median
 
 from fedbucket.reports.content.facts import ReportedRound, RunFacts
@@ -11,6 +12,10 @@ from fedbucket.wording import all_of, count, duration, join_first_few, ranges, s
 
 def describe_participation(run: RunFacts) -> str:
     """Return a sentence on how many rounds averaged every site's update, and on what the other rounds lacked."""
+    if run.kept_rounds < len(run.rounds):
+        completed = replace(run, rounds=run.rounds[:-1], finished=None)
+        discarded = f"The open round ({len(run.rounds)}) was discarded, and is not counted."
+        return f"{describe_participation(completed)} {discarded}" if completed.rounds else discarded
     num_clients = len(run.clients)
     cohort_sizes = [len(round_.cohort) for round_ in run.rounds if round_.cohort]
     complete_rounds = cohort_sizes.count(num_clients)

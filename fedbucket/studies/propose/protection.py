@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.privacy.rounding import format_spent
 from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import REGRESSIONS
@@ -140,6 +141,6 @@ def _describe_weaker_fallback(
     if new_epsilon > accepted_epsilon * (1 + _ROUNDING_TOLERANCE):
         old_epsilon = epsilon_if_masks_fail(earlier) or earlier.guarantee.epsilon
         yield (
-            f"if secure aggregation fails, ε = {new_epsilon:.3g} instead of {old_epsilon:.3g} "
+            f"if secure aggregation fails, ε = {format_spent(new_epsilon)} instead of {format_spent(old_epsilon)} "
             f"({derived.guarantee.in_words})"
         )

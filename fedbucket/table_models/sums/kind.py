@@ -221,7 +221,7 @@ class SumKind(ModelKind):
         for number, planned in enumerate(self.plan, start=1):
             rounds.setdefault(self._name_purpose(planned.kind), []).append(number)
         phrases = [f"{purpose} ({ranges(numbers)})" for purpose, numbers in rounds.items()]
-        return f"Rounds by purpose: {series(phrases)}."
+        return f"Planned rounds by purpose: {series(phrases)}."
 
     def describe_rows(
         self,

@@ -173,10 +173,17 @@ def _read_progress(name: str) -> dict[str, Any]:
         "has_results": details.has_results,
         "kind": name_kind(settings),
         "has_model": kind_of(settings).has_model,
-        "no_scoring": explain_no_scoring(settings),
+        "no_scoring": explain_no_scoring(settings) or _explain_no_model(status),
         "can_personalize": kind_of(settings).can_personalize,
         "pause": None if status.finished else 2 * choose_poll_interval(store),  # seconds between the page's refreshes
     }
+
+
+def _explain_no_model(status: Status) -> str | None:
+    outcome = status.outcome
+    if outcome is None or (outcome.learned and outcome.fitted and not outcome.problem):
+        return None
+    return "The study ended without a fitted model, so there is nothing to score with."
 
 
 def _describe_own_client(details: StudyDetails) -> ClientState:

@@ -10,6 +10,7 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.names import Names
 from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.render.serving import render_recorded
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states
 from fedbucket.table_models.sums.learner import StudyParameters
 from fedbucket.table_models.sums.plans import learner_for
@@ -21,13 +22,19 @@ SMOKER = {"smoker": {"kind": "category", "levels": ["0", "1"]}}
 AMOUNT = {"task": "regression", "target": "days", "link": "log", "columns": SMOKER | {"days": {"kind": "numeric"}}}
 TABLES = {
     "counts": schema(SMOKER, model="counts"),
-    "glm": schema(SMOKER, model="glm", glm={"version": 2, "family": "binomial"}),
+    "glm": schema(SMOKER, model="glm", glm={"version": 6, "family": "binomial"}),
     "log": schema(SMOKER, holdout="secret") | AMOUNT,
 }
 
 
-def stop_study(folder, name, round_kind, privacy=PRIVACY, later=0):
-    """Stop a study `later` rounds after its first round of a kind. Return its Methods and its completed rounds."""
+def stop_study(*args, **options):
+    """Return the Methods and the completed rounds of a stopped study."""
+    recorded, completed = record_stopped_study(*args, **options)
+    return " ".join(recorded.result.methods), completed
+
+
+def record_stopped_study(folder, name, round_kind, privacy=PRIVACY, later=0):
+    """Stop a study `later` rounds after its first round of a kind. Return its records and its completed rounds."""
     table = TABLES[name] | {"method": 2}
     rounds = 1 if name == "counts" else 6
     settings = table_settings(SITES, rounds, quorum=2, examples=500, table=table, privacy=privacy)
@@ -46,7 +53,17 @@ def stop_study(folder, name, round_kind, privacy=PRIVACY, later=0):
         return SITES
 
     run_with_absences(federation, stop)
-    return " ".join(Recorded(*read_bucket(federation.parent_bucket, "study"), scores={}).result.methods), completed
+    return Recorded(*read_bucket(federation.parent_bucket, "study"), scores={}), completed
+
+
+@pytest.mark.parametrize("fitted_rounds", [0, 2])
+def test_a_stop_is_no_absence_and_only_a_fitted_model_is_offered(tmp_path, fitted_rounds):
+    recorded, completed = record_stopped_study(tmp_path, "glm", "fit", later=fitted_rounds)
+    page = render_recorded(recorded)
+    assert f"Every round averaged the updates of both sites. The open round ({completed + 1}) was discarded" in page
+    assert "two absences" not in page
+    assert "<b>absent</b>" not in page
+    assert ("Use the model" in page) == ("results were computed" in page) == bool(fitted_rounds)
 
 
 @pytest.mark.parametrize(("name", "round_kind"), [("counts", None), ("glm", "fit")])

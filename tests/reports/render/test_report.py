@@ -182,7 +182,7 @@ def test_accuracy_is_shown_with_the_majority_class() -> None:
 
 def test_an_untrained_model_has_no_figures() -> None:
     report = page(untrained())
-    assert "No round averaged an update: the final model is the untrained initial model." in report.text
+    assert "No round averaged an update, so there is no result." in report.text
     assert "56" not in report.text.split("Every round")[0]  # the initial model's accuracy is 56 %
     assert not report.figures[1:]  # only the timeline remains
 

@@ -78,3 +78,10 @@ def test_client_evaluate_warns_of_miscalibration(tmp_path):
     assert "5 % observed" in output
     assert "client personalize" in output
     assert read_json("client", "evaluate", folders.file("alder"))["notices"][0]["code"] == "miscalibrated"
+
+
+def test_the_fallback_is_rounded_up_like_every_other_epsilon(monkeypatch):
+    earlier, later = study(PRIVACY), study(PRIVACY, site_effects=True)
+    path = "fedbucket.studies.propose.protection.epsilon_if_masks_fail"
+    monkeypatch.setattr(path, lambda settings: 18.72 if settings is later else 6.01)
+    assert any("ε = 18.8 instead of 6.1 " in line for line in list_weakenings(earlier, later))

@@ -96,7 +96,7 @@ def test_only_a_count_is_drawn_at_whole_numbers(tmp_path, generator):
 
 @pytest.mark.lengthy
 def test_the_schedule_counts_rounds_from_one(trained):
-    first_round = re.search(r"Rounds by purpose: [^(]*\((\d+)", (trained() / "report.html").read_text())
+    first_round = re.search(r"Planned rounds by purpose: [^(]*\((\d+)", (trained() / "report.html").read_text())
     assert first_round[1] == "1"
 
 

@@ -363,7 +363,7 @@ def test_run_fails_if_every_update_diverges(clinic: Path, run_cli: RunCli) -> No
     change(clinic / "federation.toml", "[train]", "[train]\nlearning_rate = 1e30")
     change(clinic / "local.toml", "baselines = false\n", "")
     output = run_cli("run", "clinic/federation.toml", status=4)
-    assert "No round was averaged, so nothing was learned: the last model is the first one. hospital-a" in output
+    assert "No round was averaged, so nothing was learned. hospital-a" in output
     assert "use a smaller learning_rate" in output
     assert "round 1/2 is void: no update was averaged" in output
     assert "accuracy" not in output
@@ -377,7 +377,7 @@ def test_run_fails_if_every_update_diverges(clinic: Path, run_cli: RunCli) -> No
     page = Path("runs/clinic/report.html").read_text()
     introduction, _, _ = page.partition("<h2")
     assert "No round was averaged" in introduction
-    assert "the final model is the untrained initial model" in page
+    assert "No round averaged an update, so there is no result" in page
     assert "no common test set" not in page
     assert "Accuracy on the common test set" not in page
     assert "No round was averaged" in run_cli("status", "clinic", status=4)
@@ -422,6 +422,16 @@ def test_raising_rounds_needs_no_client_edit(clinic: Path, run_cli: RunCli) -> N
     output = run_cli("run", "clinic/federation.toml", status=0)
     assert "stopped after 1 round" in output
     assert "live page: fedbucket watch runs/clinic --web" in output
+
+
+def test_the_live_page_is_named_once_it_can_be_watched(clinic: Path, run_cli: RunCli, monkeypatch) -> None:
+    def interrupt(_progress, text):
+        if text.startswith("live page"):
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("fedbucket.local.progress.Progress.note", interrupt)
+    run_cli("run", "clinic/federation.toml", status=130)
+    assert "round 1/2" in run_cli("status", "runs/clinic", status=0)
 
 
 def test_missing_device_is_reported_at_startup(clinic: Path, run_cli: RunCli) -> None:

@@ -89,7 +89,7 @@ def command(
     with plain_errors(after="no predictions were written"), show_reading(sys.stderr), ExitStack() as stack:
         try:
             table_model = find_table_model(model, federation, settings, task)
-            table_model.require_fitted(model)
+            table_model.require_fitted(table_model.federation or model)
             study = table_model.federation
             client_file = find_client_file(model, client)  # --client, or else MODEL if that is a client.toml
             kind = earlier_predictions(keep, _list_tables(table, client_file))
