@@ -105,7 +105,7 @@ def test_approve_shows_quartiles_and_the_sheet_does_not(tmp_path):
 def test_local_results_name_doubtful_columns_without_their_cells(tmp_path):
     north = {"days": np.where(ROWS < 9, 0, 900 + ROWS % 70), "sex": ROWS // 100, "age": ROWS % 50, "died": ROWS % 2}
     study = draft_study(tmp_path, [north, north | {"sex": north["sex"] + 1}], RegressionRequest(), target="died")
-    assert "repeats 0" in join_notices(study.notices)
+    assert "repeats 0" not in join_notices(study.notices)  # `check` and `run` warn of it
     study.trial.write()
     run, _ = run_federation(tmp_path / "study/federation.toml", tmp_path / "run", simulate=True)
     (notice,) = [entry for entry in json.loads(run.summary.read_text())["notices"] if "misread" in entry["sentence"]]
