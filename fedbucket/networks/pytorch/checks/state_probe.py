@@ -3,7 +3,7 @@
 The preflight misses state that changes only after a warm-up, or only for real values. So the gradients of synthetic
 rows are compared before and after each round. Without such state, the outcome does not depend on the examples.
 
-The probe costs 14 gradients, and two more for a model with its own code. Library code keeps no such state, so it is
+The probe costs 14 gradients, and four more for a model with its own code. Library code keeps no such state, so it is
 probed only in a few rounds.
 """
 
@@ -63,15 +63,16 @@ class StateProbe:
         if self._has_refused:
             raise UnsupportedModel(f"{task.path}: {_KEEPS_STATE}")
         rows = self._make_rows(task, module, own_model, dataset)
+        varied_rows = rows[-2:]  # of ordinary and of large values
         before = [
-            *_sketch_in_other_mode(task, module, own_model, rows[0]),
+            *_sketch_in_other_mode(task, module, own_model, varied_rows),
             *_sketch_at_initial_weights(task, module, own_model, rows),
         ]
         yield
         # The reverse order also reveals state that lasts for only a few examples.
         after = [
             *_sketch_at_initial_weights(task, module, own_model, rows[::-1]),
-            *_sketch_in_other_mode(task, module, own_model, rows[0]),
+            *_sketch_in_other_mode(task, module, own_model, varied_rows[::-1]),
         ]
         if any(map(sketches_differ, before, reversed(after), strict=False)):
             self._has_refused = True
@@ -94,8 +95,8 @@ def _sketch_at_initial_weights(
     return sketch_gradients(general, rows, weights=own_model.tensors)
 
 
-def _sketch_in_other_mode(task: Task, module: Module, own_model: OwnModel, row: Row) -> list[Tensor | None]:
-    """Sketch a row in the mode that this round does not use. What training writes, a level round could read."""
+def _sketch_in_other_mode(task: Task, module: Module, own_model: OwnModel, rows: Sequence[Row]) -> list[Tensor | None]:
+    """Sketch rows in the mode that this round does not use. What training writes, a level round could read."""
     if is_library_code(module):
         return []
     modes = {layer: layer.training for layer in module.modules()}
@@ -103,7 +104,7 @@ def _sketch_in_other_mode(task: Task, module: Module, own_model: OwnModel, row: 
     try:
         for layer in modes:
             layer.training = other_mode
-        return _sketch_at_initial_weights(task, module, own_model, [row])
+        return _sketch_at_initial_weights(task, module, own_model, rows)
     finally:
         for layer, mode in modes.items():
             layer.training = mode
