@@ -54,7 +54,7 @@ def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
 
 @pytest.mark.parametrize(("declared", "passes"), [(ROWS, 3), (2 * ROWS, 3.5)])
 def test_the_repeats_of_a_small_site_count(declared, passes):
-    train = {"optimizer": "adamw", "batch_size": 8, "moment_weights": True, "fedavg_version": 2}
+    train = {"optimizer": "adamw", "batch_size": 8, "moment_weights": True, "fedavg_version": 3}
     roster = [{"id": "alder", "examples": declared}, {"id": "birch", "examples": 5 * ROWS}]
     rows = SlowRows()
     estimated = estimate(rows, federation_settings(train=train, client=roster))

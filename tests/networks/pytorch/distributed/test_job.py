@@ -174,7 +174,7 @@ def start_federation(members, name):
         method = {"rounds": 6, "strategy": TUNED, "metrics": {"private_score": True}}
     if name == "fedavg":  # beside this larger site, alder plans 25 steps instead of its own 10
         roster.append({"id": "birch", "examples": 1280})
-        method["train"] = {"optimizer": "adamw", "batch_size": 32, "moment_weights": True, "fedavg_version": 2}
+        method["train"] = {"optimizer": "adamw", "batch_size": 32, "moment_weights": True, "fedavg_version": 3}
     settings = federation_settings(quorum=1, name=name, privacy=privacy, client=roster, **method)
     model = first_model(task, settings)
     if name in TUNED_ROUNDS:
