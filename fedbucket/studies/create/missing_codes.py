@@ -86,12 +86,16 @@ class CodeDeclarations:
                 answers += [Answer(f"only {code} is missing", "missing", name, (*certain, code)) for code in doubtful]
             yield Question(name, f"{evidence}. Is that a real value, or a code for a missing one?", answers)
 
-    def list_notices(self) -> Iterator[Notice]:
+    def list_notices(self, table: Table) -> Iterator[Notice]:
         """Yield a note on the guessed codes, if there are any."""
         parts = [f"{series(list(codes))} in {name!r}" for name, codes in self._rows.items()]
         if parts:
             remedy = "If one is a real value, list that column's codes, or none, with --missing."
             yield Notice("data-remark", f"These codes count as missing values: {'; '.join(parts)}.", remedy=remedy)
+        for name, column in table.columns.items():
+            if isinstance(column, Numeric | Date) and column.missing_codes and column.real_values:  # a forgotten code?
+                sentence = f"The codes of {name!r} leave out {series(column.real_values)}, so that counts as real."
+                yield Notice("data-remark", sentence, remedy="If it is a code too, add it to --missing.")
 
     def list_model_codes(self, table: Table) -> dict[str, list[str]]:
         """Return, by input, the codes that are frequent enough to publish."""

@@ -58,12 +58,12 @@ def settle_schema(
         # The codes have distorted the columns' kinds and ranges, the link and the time grid.
         proposal, checked, raised = _propose_and_check(sites, trial_sites, request, scope)
     _refuse_lost_cells(sites, proposal.table.read_columns)
-    notices = [*proposal.notices, *codes.list_notices()]
+    counts = list(checked.values())
+    proposal = replace(proposal, table=codes.add_real_values(proposal.table, counts))
+    notices = [*proposal.notices, *codes.list_notices(proposal.table)]
     if guesses_person:
         notices += warn_of_identifier(proposal.table, sites)
     proposal = replace(proposal, notices=tuple(notices), model_codes=codes.list_model_codes(proposal.table))
-    counts = list(checked.values())
-    proposal = replace(proposal, table=codes.add_real_values(proposal.table, counts))
     proposal = add_class_rows(add_typical_sizes(proposal, counts), counts)
 
     likely_persons = {question.answers[0].value for question in questions}

@@ -153,6 +153,10 @@ class TestMissingCodes:
         assert "90" not in new("--target", "died", "--missing", "days=").output
         assert "missing value" not in text(run("check", "study/federation.toml", "study/clients/north.toml"))
 
+    def test_a_code_that_the_list_leaves_out_is_named(self):
+        write_sites(pain=choose([-9, 99, *range(11)]))
+        assert "leave out 99" in " ".join(new("--target", "died", "--missing", "pain=-9").output.split())
+
     def test_a_member_is_warned_only_of_codes_that_the_study_does_not_confirm(self):
         change = choose([-1, 0, 0, 0, 1, 2, 3])
         write_sites(days=DAYS, change=change, skin=np.where(ROW == 7, 99, 20 + ROW % 17))
