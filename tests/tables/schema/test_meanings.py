@@ -163,7 +163,7 @@ def test_the_reference_is_natural_or_common(draft, sizes, reference):
 @pytest.mark.lengthy
 def test_numbers_that_look_like_dates_get_a_hint(draft):
     # Excel's day number 44,000 is in 2020, and the Unix time 1.7e9 is in 2023. A day has 86,400 seconds.
-    doubts = draft(seen=44_000 + DAYS % 90, sent=1.7e9 + 86_399 * DAYS).proposal.doubtful
+    doubts = draft(seen=44_000 + DAYS % 91, sent=1.7e9 + 86_399 * DAYS).proposal.doubtful
     assert "serial dates" in doubts["seen"]
     assert "seconds since 1970" in doubts["sent"]
     assert describe_numeric_dates("income", Counter(20_000 + 60 * DAYS)) is None
