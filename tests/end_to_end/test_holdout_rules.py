@@ -220,7 +220,7 @@ def test_evaluate_and_check_use_the_training_split(tmp_path):
     """`client evaluate` and `check` report as many held-out rows as the study itself used."""
     grove = MemberFolders(tmp_path, budget=1e7)
     privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 1e6, "delta": 1e-5, "clip_norm": 1.0}
-    study = grove.start(privacy=privacy, table=TABLE | {"method": 2})
+    study = grove.start(privacy=privacy, table=TABLE)
     grove.approve("alder")
     grove.approve("birch")
     grove.step(POLLS_TO_FINISH)

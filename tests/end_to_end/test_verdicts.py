@@ -91,7 +91,7 @@ def attack_table(model, attack, make_encoder):
             return None
         table["encoder"] = make_encoder()
     if MODELS[model].uses_sums:
-        return table | {"method": 2}
+        return table
     if "include" in attack:  # a private PyTorch model takes no inclusion criteria
         return None
     return table

@@ -19,7 +19,7 @@ from tests.support.ui.visitor import COUNT
 pytestmark = pytest.mark.lengthy
 
 EXACT = {"mechanism": "none"}
-WITH_AGE = TABLE | {"method": 2, "columns": TABLE["columns"] | {"age": {"kind": "numeric", "range": [0, 100]}}}
+WITH_AGE = TABLE | {"columns": TABLE["columns"] | {"age": {"kind": "numeric", "range": [0, 100]}}}
 WITHOUT_HOLDOUT = {name: value for name, value in WITH_AGE.items() if name != "holdout"}
 
 

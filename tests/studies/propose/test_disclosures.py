@@ -84,7 +84,7 @@ def test_tolerating_more_collusion_is_not_suggested_for_three_sites():
 @pytest.mark.parametrize(("site_effects", "words"), [(True, "our own outcome rate"), (False, "only their total")])
 def test_approval_summary_discloses_site_effects(tmp_path, site_effects, words):
     grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
-    grove.start(secure_aggregation={}, table=TABLE | {"method": 2, "site_effects": site_effects})
+    grove.start(secure_aggregation={}, table=TABLE | {"site_effects": site_effects})
     assert words in text(grove.approve("alder"))
 
 

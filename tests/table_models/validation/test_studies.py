@@ -169,7 +169,7 @@ def test_a_private_count_takes_one_round_and_a_small_epsilon(frames, tmp_path):
 @pytest.mark.lengthy
 def test_consortium_validates_and_counts_at_a_new_member(tmp_path):
     consortium = MemberFolders(tmp_path, budget=12.0)
-    consortium.start(table=TABLE | {"method": 2})
+    consortium.start(table=TABLE)
     assert "has not finished" in text(run("start", "--validate", "first", "--parent", consortium.bucket.url))
     for client in ("alder", "birch"):
         consortium.approve(client)
