@@ -170,7 +170,7 @@ def absent_in(rounds, clients):
 
 @pytest.mark.lengthy
 def test_masked_study_with_pairs_and_absences_verifies(tmp_path):
-    table = schema(PATIENTS, method=2, pairs=True, site_effects=True)
+    table = schema(PATIENTS, pairs=True, site_effects=True)
     federation = TableFederation(tmp_path, table_settings("abcd", rounds=2, quorum=3, masked=True, table=table))
     missed_fitting_rounds = (4, 5, 8)  # rounds 4 and 5 fit the main effects, and round 8 fits pairs
     run_with_absences(federation, absent_in(missed_fitting_rounds, clients="d"))
@@ -302,7 +302,7 @@ def test_missing_sites_and_excluded_rows_are_reported(tmp_path, masked):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("absent", ["", "c"])
 def test_a_regression_does_not_count_the_events_of_an_absent_site(tmp_path, absent):
-    table = schema(PATIENTS, model="glm", method=2, glm={"family": "binomial", "version": 4, "inputs": ["age"]})
+    table = schema(PATIENTS, model="glm", method=2, glm={"family": "binomial", "inputs": ["age"]})
     settings = table_settings(rounds=6, quorum=2, table=table)
     federation = run_with_absences(TableFederation(tmp_path, settings), lambda _: absent)
     results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)

@@ -106,7 +106,7 @@ def test_an_exact_regression_warns_of_rows_that_share_a_person(single_member, vi
         sick = "yes" if patient % 2 else "no"
         lines.append(f"P{patient},{smoker},{sick}\n")
     single_member.rows_csv.write_text("".join(lines))
-    regression = {"model": "glm", "glm": {"family": "binomial", "version": 2}, "columns": TABLE["columns"]}
+    regression = {"model": "glm", "glm": {"family": "binomial"}, "columns": TABLE["columns"]}
     single_member.start(privacy=EXACT, table=WITHOUT_HOLDOUT | regression | person, rounds=6)
     approved = single_member.approve("alder")
     assert approved.exit_code == 0, approved.output
@@ -122,7 +122,7 @@ def test_an_exact_study_warns_of_a_declared_person_among_its_inputs(single_membe
     single_member.client_toml.write_text(f'person = "{person}"\n{settings}')
     lines = [f"{20 + row % 40},{'yes' if row % 3 else 'no'},{'yes' if row % 2 else 'no'}\n" for row in range(400)]
     single_member.rows_csv.write_text("age,smoker,sick\n" + "".join(lines))
-    regression = {"model": "glm", "glm": {"family": "binomial", "version": 2}}
+    regression = {"model": "glm", "glm": {"family": "binomial"}}
     single_member.start(privacy=EXACT, table=WITHOUT_HOLDOUT | regression, rounds=6)
     assert ("repeated-identifier" in list_notice_codes(single_member)) == is_warned
 
@@ -142,7 +142,7 @@ def test_a_table_beyond_its_offer_is_a_warning_and_no_refusal(single_member, off
         (COUNT, 1),
         (WITH_AGE, 1),
         (WITHOUT_HOLDOUT | {"model": "statistics", "baseline": {"by": "sick"}}, 1),
-        (WITHOUT_HOLDOUT | {"model": "glm", "glm": {"family": "binomial", "version": 2}}, 6),
+        (WITHOUT_HOLDOUT | {"model": "glm", "glm": {"family": "binomial"}}, 6),
         (WITHOUT_HOLDOUT | {"model": "logistic", "method": 1}, 1),
     ],
 )
@@ -157,7 +157,7 @@ def test_private_study_of_an_empty_table_is_answered(single_member, table, round
 
 def test_a_review_says_how_many_rows_a_logarithm_leaves_out(single_member):
     single_member.rows_csv.write_text("smoker,sick,age\n" + "no,yes,40\nyes,no,50\nno,no,0\n" * 100)
-    glm = {"family": "binomial", "version": 2, "inputs": ["log(age)", "smoker"]}
+    glm = {"family": "binomial", "inputs": ["log(age)", "smoker"]}
     columns = TABLE["columns"] | {"age": {"kind": "numeric"}}
     single_member.start(table=WITHOUT_HOLDOUT | {"model": "glm", "glm": glm, "columns": columns}, rounds=25)
     approved = single_member.approve("alder")

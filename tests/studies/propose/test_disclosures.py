@@ -89,7 +89,7 @@ def test_approval_summary_discloses_site_effects(tmp_path, site_effects, words):
 
 
 def test_public_facts_include_the_survival_grid():
-    survival = {"version": 2, "time": "days", "event": "1", "grid": [30, 182.5], "inputs": []}
+    survival = {"time": "days", "event": "1", "grid": [30, 182.5], "inputs": []}
     table = schema({"days": {"kind": "numeric"}}, model="survival", survival=survival)
     facts = list_public_facts(table_settings(rounds=1, quorum=3, table=table))
     assert "the time grid of 'days': 30, 182.5" in facts
@@ -99,6 +99,6 @@ def test_public_facts_include_the_survival_grid():
 def test_public_facts_include_typical_values(fact):
     dose = {"kind": "numeric", "plausible": [0.5, 9.5], "centre": 0, "scale": 2.5, "missing": 1.5}
     settings = table_settings(
-        quorum=3, table=schema({"dose": dose}, model="glm", glm={"version": 2, "family": "binomial"}), rounds=12
+        quorum=3, table=schema({"dose": dose}, model="glm", glm={"family": "binomial"}), rounds=12
     )
     assert fact in list_public_facts(settings)[0]

@@ -81,7 +81,7 @@ def test_trees_give_a_risk_and_the_average_without_contributions(folders):
 def test_logistic_risk_is_that_of_the_modelled_class(folders, reference, risk, average, odds_ratio):
     """The modelled class is the one that is not the reference. With the reference "yes", it is being healthy."""
     columns = SMOKER | {"sick": TABLE["columns"]["sick"] | {"reference": reference}}
-    table = GLM | {"glm": {"version": 2, "family": "binomial"}, "columns": columns}
+    table = GLM | {"glm": {"family": "binomial"}, "columns": columns}
     smoker, other = score(folders, f"odds-{reference}", table)
     assert f"Risk of sick = {'yes' if reference == 'no' else 'no'}" in smoker
     assert read_risk(smoker) == pytest.approx((risk, average), abs=0.5)
@@ -90,7 +90,7 @@ def test_logistic_risk_is_that_of_the_modelled_class(folders, reference, risk, a
 
 
 def test_a_survival_model_gives_the_risk_at_its_horizon(folders):
-    survival = {"version": 2, "time": "days", "event": "yes", "grid": [5, 8]}
+    survival = {"time": "days", "event": "yes", "grid": [5, 8]}
     columns = TABLE["columns"] | {"days": {"kind": "numeric"}}
     smoker, _ = score(
         folders, "times", GLM | {"model": "survival", "survival": survival, "columns": columns}, horizon=5
@@ -111,7 +111,7 @@ def test_several_classes_each_get_their_probability(folders):
 
 
 def test_linear_regression_shows_terms_in_the_target_unit(folders):
-    table = GLM | {"task": "regression", "target": "cost", "glm": {"version": 2, "family": "gaussian"}}
+    table = GLM | {"task": "regression", "target": "cost", "glm": {"family": "gaussian"}}
     smoker, _ = score(folders, "cost", table | {"columns": SMOKER | {"cost": {"kind": "numeric"}}})
     assert "The predicted cost is 9.00" in smoker
     assert "smoker: yes +5.00" in smoker
@@ -120,7 +120,7 @@ def test_linear_regression_shows_terms_in_the_target_unit(folders):
 
 def test_case_outside_the_criteria_gets_a_warning(folders):
     columns = {"sick": TABLE["columns"]["sick"], "days": {"kind": "numeric"}}
-    table = GLM | {"task": "regression", "target": "days", "glm": {"version": 2, "family": "gaussian"}}
+    table = GLM | {"task": "regression", "target": "days", "glm": {"family": "gaussian"}}
     table |= {"columns": columns | {"cost": {"kind": "numeric"}}, "include": {"cost": {"at_least": 2.0}}}
     page, _ = score(folders, "ranges", table, input1="")  # the first input is the cost, so this case has a cost of 1
     # The form shows an input's range as "The model knows … to …", but for a GLM only if the schema declares one.

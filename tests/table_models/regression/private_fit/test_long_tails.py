@@ -1,6 +1,4 @@
-"""With version 3 of a private regression, intervals contain the pooled estimate even if the outcome has a long tail.
-
-The version is the setting `table.glm.version`, which selects the fitting method.
+"""A private regression's intervals contain the pooled estimate even if the outcome has a long tail.
 
 `measure_coverage` repeats a study with new noise. A term's coverage is the share of its intervals that contain the
 pooled estimate. NOISE is the standard deviation of three sites' total noise at ε = 4.
@@ -18,8 +16,8 @@ from fedbucket.table_models.regression.private_fit.clipped_newton import Clipped
 from fedbucket.table_models.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.table_models.regression.status import Withheld
 from tests.support.data.tables import columns_of, table_of
-from tests.support.learners.private_regression import FLAG, NOISE, fit, make_misspecified
-from tests.support.learners.regression import with_regression_changes, with_target_range
+from tests.support.learners.private_regression import FLAG, NOISE, fit
+from tests.support.learners.regression import with_target_range
 
 
 def stays(family, version):
@@ -38,8 +36,7 @@ def stays(family, version):
 @pytest.mark.sampled(cases=1)
 @pytest.mark.lengthy
 @pytest.mark.parametrize("family", ["gaussian", "poisson"])
-def test_version_3_covers_the_effect_that_version_2_misses(family):
-    assert measure_coverage(*stays(family, version=2), NOISE, studies=10).by_term()["emergency: 1"] <= 0.6
+def test_the_interval_covers_an_effect_in_the_tail(family):
     assert measure_coverage(*stays(family, version=3), NOISE, studies=20).by_term()["emergency: 1"] >= 0.85
 
 
@@ -104,9 +101,3 @@ def test_only_a_result_of_version_2_warns_of_long_tails(version, warns):
     notes = estimate(fit(table, rows)).notes
     has_warning = any("long tail" in note for note in notes)
     assert has_warning == warns
-
-
-def test_both_versions_fit_a_binary_outcome_alike():
-    table, rows = make_misspecified("binomial", count=2000)
-    version_3_table = with_regression_changes(table, version=3)
-    assert estimate(fit(table, rows)) == estimate(fit(version_3_table, rows))

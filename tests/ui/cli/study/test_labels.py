@@ -164,7 +164,7 @@ def test_validation_inherits_or_overrides_the_labels():
 def test_derived_studies_keep_the_labels(tmp_path):
     grove = MemberFolders(tmp_path, budget=12.0)
     columns = {name: column | {"label": name.title()} for name, column in TABLE["columns"].items()}
-    glm = {"version": 2, "family": "binomial", "main_input": "smoker"}
+    glm = {"family": "binomial", "main_input": "smoker"}
     table = TABLE | {"method": 2, "model": "glm", "glm": glm, "noun": "patient", "columns": columns}
     grove.start(table=table, rounds=6)
     for client in ("alder", "birch"):
