@@ -28,7 +28,7 @@ from tests.support.data.tables import NUMERIC, schema, table_settings
 from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
 
 BOTH_TOTALS = 6.0  # the ε of two composed totals of ε = 4 at δ = 1e-5: in Gaussian DP, μ grows by a factor of √2
-POLLS_TO_FINISH = 7  # enough for all rounds of a study from `MemberFolders.start`
+POLLS_TO_FINISH = 12  # enough for all rounds of a study from `MemberFolders.start`
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=9, delta=1e-5)
 
 

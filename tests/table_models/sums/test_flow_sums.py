@@ -13,12 +13,12 @@ from fedbucket.reports.content.reader import read_findings
 from tests.support.data.tables import NUMERIC, TableFederation, schema, table_settings
 
 COLUMNS = {"age": NUMERIC, "ph": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b"]}}
-SURVIVAL = {"version": 2, "time": "age", "event": "1", "grid": [50.0, 90.0], "group": "ward"}
+SURVIVAL = {"time": "age", "event": "1", "grid": [50.0, 90.0], "group": "ward"}
 SCORE = {"link": "log", "coefficients": {"ph": -1.0, "ward": {"b": 0.5}}}
 STUDIES = {
     "additive": {},
     "trees": {"model": "trees"},
-    "glm": {"model": "glm", "glm": {"version": 2, "family": "binomial", "inputs": ["log(ph)", "ward"], "ridge": 1.0}},
+    "glm": {"model": "glm", "glm": {"family": "binomial", "inputs": ["log(ph)", "ward"], "ridge": 1.0}},
     "cox": {"model": "survival", "survival": SURVIVAL | {"ridge": 1.0}},
     "curves": {"model": "survival", "survival": SURVIVAL | {"inputs": []}},
     "statistics": {"model": "statistics", "per_site": True, "baseline": {"by": "ward"}},
@@ -42,7 +42,7 @@ CELLS = [
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])
 @given(seed=st.integers(0, 1000))
 def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
-    table = schema(COLUMNS, method=2, include={"age": {"at_least": 18.0}}, person="id", **STUDIES[name])
+    table = schema(COLUMNS, include={"age": {"at_least": 18.0}}, person="id", **STUDIES[name])
     rounds = 2 if name in ("additive", "trees", "glm", "cox") else 1  # the other studies fit no model
     study = table_settings("ab", rounds, privacy={"mechanism": "none"}, table=table)
     generator = np.random.default_rng(seed)

@@ -27,7 +27,7 @@ STUDIES = {
     "validation groups": {"model": "validation", "validation": {"column": "age", "by": "ward"}},
     "survival curves": {
         "model": "survival",
-        "survival": {"version": 2, "time": "days", "event": "1", "grid": [5.0], "group": "ward", "inputs": []},
+        "survival": {"time": "days", "event": "1", "grid": [5.0], "group": "ward", "inputs": []},
     },
     "regression levels": {"model": "glm", "glm": {"family": "binomial"}},
 }
@@ -47,7 +47,7 @@ def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
             rows.append(f"q{person},0.5,3,c,{outcome}")
     (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
     study = table_settings(
-        table=schema(INPUTS, method=2, person="id", **table),
+        table=schema(INPUTS, person="id", **table),
         privacy=privacy or {"mechanism": "none"},
         rounds=8 if table["model"] == "glm" else 1,
     )
@@ -127,7 +127,7 @@ def test_exact_study_accepts_a_declared_person_count(tmp_path, declared, as_decl
 def open_without_person(folder, rows, table, person=None):
     """Return a site in a study without a person column. `person` is the column that the site itself declares."""
     (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
-    study = table_settings(table=schema(INPUTS, method=2, **table), privacy={"mechanism": "none"}, rounds=1)
+    study = table_settings(table=schema(INPUTS, **table), privacy={"mechanism": "none"}, rounds=1)
     client = ClientSettings(id="a", data="rows.csv", min_rows=5, person=person)
     return kind_of(study).open_site(SiteAccess(client, folder))
 

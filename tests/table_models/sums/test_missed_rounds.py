@@ -22,10 +22,10 @@ ROWS = 1000
 RISKS = {"north": 0.6, "south": 0.2}
 NORTH_ONLY = "at north only, without south"
 SMOKER = {"smoker": {"kind": "category", "levels": ["0", "1"]}}
-SURVIVAL = {"version": 2, "time": "days", "event": "1", "grid": [50, 100]}
+SURVIVAL = {"time": "days", "event": "1", "grid": [50, 100]}
 TIMED = SMOKER | {"drinker": SMOKER["smoker"], "days": {"kind": "numeric"}}
 STUDIES = {
-    "glm": schema(SMOKER, model="glm", glm={"version": 2, "family": "binomial"}),
+    "glm": schema(SMOKER, model="glm", glm={"family": "binomial"}),
     "survival": schema(TIMED, model="survival", survival=SURVIVAL),
     "curves": schema({"days": {"kind": "numeric"}}, model="survival", survival=SURVIVAL | {"inputs": []}),
     "additive": schema(SMOKER, holdout="secret", site_effects=True),
@@ -51,7 +51,7 @@ class Study:
 
     def __init__(self, folder, name, kind=None, select=slice(-1, None), privacy=PRIVACY, absent=("south",), **table):
         rounds = {"glm": 8, "survival": 8, "additive": 2, "trees": 2}.get(name, 1)
-        table = STUDIES[name] | {"method": 2} | table
+        table = STUDIES[name] | table
         self.settings = table_settings(RISKS, rounds, quorum=1, examples=ROWS, table=table, privacy=privacy)
         plan = kind_of(self.settings).plan
         missed = [number for number, planned in enumerate(plan) if kind in (planned.kind, "all")][select]

@@ -15,7 +15,7 @@ from fedbucket.table_models.sums.row_flow import FATES
 from tests.support.data.tables import PATIENTS, PRIVACY, TableFederation, patients, schema, table_settings, write_csv
 from tests.support.federations.sum_rounds import NO_PRIVACY, run_with_absences
 
-MODELS = {"additive": {}, "glm": {"model": "glm", "glm": {"family": "binomial", "version": 2}}}
+MODELS = {"additive": {}, "glm": {"model": "glm", "glm": {"family": "binomial"}}}
 ORIGINAL_ROWS = 1000  # the size of each site's table at the start
 TRIALS = 300
 NOISE_SD = 5.0
@@ -33,7 +33,7 @@ def run_study(folder, model, privacy, rows=ORIGINAL_ROWS, at=-2, absent=(), mask
         at: the round in which the table is replaced, as an index into the fitting rounds.
         absent: the sites that send nothing in that round.
     """
-    table = schema(PATIENTS, method=2, **MODELS[model])
+    table = schema(PATIENTS, **MODELS[model])
     quorum = 3 if masked else 2
     settings = table_settings(rounds=8, quorum=quorum, masked=masked, table=table, privacy=privacy)
     federation = TableFederation(folder, settings)
@@ -89,7 +89,7 @@ def test_an_absence_has_only_its_own_warning(tmp_path, privacy):
 
 @pytest.mark.lengthy
 def test_a_result_opens_without_the_earlier_models(tmp_path):
-    settings = table_settings(table=schema(PATIENTS, method=2))
+    settings = table_settings(table=schema(PATIENTS))
     store = TableFederation(tmp_path, settings).run().parent_bucket
     kind = kind_of(settings)
     key = str(keys.Model("study", settings.total_rounds))
@@ -103,7 +103,7 @@ def test_a_result_opens_without_the_earlier_models(tmp_path):
 
 @pytest.mark.parametrize(("shift_in_sds", "alarms"), [(0, 0), (6, TRIALS)])
 def test_shift_is_detected_and_noise_is_not(shift_in_sds, alarms):
-    learner = learner_of(table_settings(rounds=12, table=schema(PATIENTS, method=2)))
+    learner = learner_of(table_settings(rounds=12, table=schema(PATIENTS)))
     fit_rounds = [index for index, planned in enumerate(learner.plan) if planned.kind == "fit"]
     last_unchanged_round = fit_rounds[5]
     # These are the numbers of the earlier models whose row counts are compared with those of the final model.

@@ -19,7 +19,7 @@ INPUTS = {"age": NUMERIC, "dose": NUMERIC}
 MODELS = {
     "additive": ({}, 3),
     "statistics": ({"model": "statistics"}, 1),
-    "glm": ({"model": "glm", "glm": {"family": "binomial", "version": 2}}, 8),
+    "glm": ({"model": "glm", "glm": {"family": "binomial"}}, 8),
 }
 # A CSV line for each fate, with the columns id, age, dose and y. {} stands for the person's id.
 LINES = {"excluded": "{},10,1,1", "without_outcome": "{},50,1,", "incomplete": "{},50,,1", "used": "{},60,3,1"}
@@ -27,7 +27,7 @@ LINES = {"excluded": "{},10,1,1", "without_outcome": "{},50,1,", "incomplete": "
 
 def learner_of(model, noise_sd, **more):
     content, rounds = MODELS[model]
-    table = table_of(INPUTS, method=2, include={"age": {"at_least": 18.0}}, **content, **more)
+    table = table_of(INPUTS, include={"age": {"at_least": 18.0}}, **content, **more)
     return learner_for(StudyParameters(table, rounds, rows=400, noise_sd=noise_sd))
 
 

@@ -173,12 +173,12 @@ def test_consortium_validates_and_counts_at_a_new_member(tmp_path):
     assert "has not finished" in text(run("start", "--validate", "first", "--parent", consortium.bucket.url))
     for client in ("alder", "birch"):
         consortium.approve(client)
-    consortium.step(8)
+    consortium.step(12)
     consortium.join("cedar")
     options = ("--parent", consortium.bucket.url, "--set", f"client.cedar.examples={ROWS}")
     assert "alder, birch took part in training" in text(run("start", "--validate", "first", *options))
     requirement = read_requirement(consortium.bucket, "grove.first-validation")
-    assert requirement.version == fedbucket.__version__, "no earlier release reads the name of the model's study"
+    assert requirement.version == fedbucket.__version__
     counts = ("--statistics", "--counts", "--per-site")
     assert DISCLOSURE in text(run("start", "--from", "first", "--name", "size", *counts, *options))
     for name in ("first-validation", "size"):
