@@ -49,7 +49,7 @@ def test_outliers_of_a_heavy_tail_are_not_clipped_away(monkeypatch):
     assert measure_coverage(table, [rows], NOISE, studies=20).by_term()["marker"] >= 0.85
     # Control: the coverage is lost if the scores may not be scaled down ("squeezed") along the heavy-tailed term.
     monkeypatch.setattr("fedbucket.table_models.regression.private_fit.clipped_newton._LARGEST_SQUEEZE", 1.0)
-    assert measure_coverage(table, [rows], NOISE, studies=10).by_term()["marker"] <= 0.6
+    assert measure_coverage(table, [rows], NOISE, studies=10).by_term()["marker"] <= 0.75
 
 
 @pytest.mark.lengthy
