@@ -160,7 +160,8 @@ class _ValidationView:
         section = section_of(self.names.settings.table) if self.names.settings.table else None
         if not (section and section.time and section.horizon) or name == "concordance":  # it uses all follow-up
             return _phrase(name)
-        horizon, unit = format_compact(section.horizon), self.names.unit(section.time)
+        horizon = format_compact(section.horizon)
+        unit = self.names.unit(section.time)
         when = f"{horizon} {unit}" if unit else f"{self.names.phrase(section.time)} = {horizon}"
         return f"{_phrase(name)} up to {when}"
 
