@@ -1,6 +1,5 @@
 """Federated table models as estimators of scikit-learn."""
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
 from typing import Any, Literal, Self
@@ -18,6 +17,7 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from fedbucket.api.arguments import require_supported_argument, reword_flags
 from fedbucket.api.creation import AllColumns, new
 from fedbucket.api.result import Result
+from fedbucket.api.scikit_learn.class_labels import name_classes, name_event, parse_labels
 from fedbucket.api.scikit_learn.estimator_state import dump_attributes, restore_attributes
 from fedbucket.api.study import warn_caller, warn_of
 from fedbucket.learners.prediction.frames import frame_blocks, read_site_column
@@ -29,8 +29,6 @@ from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.table_models.proposals.choice import request_named
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
-from fedbucket.tables.rows.level_labels import BOOLEAN_BY_SPELLING
-from fedbucket.tables.schema.levels import find_event
 from fedbucket.wording import count, join_first_few
 
 _HOW_TO_PASS_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
@@ -145,7 +143,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         arguments |= {"epsilon": self.epsilon, "privacy": self.privacy, "model": self.model, "sites": self.n_sites}
 
         if self.model == "glm" and task == "classification":
-            arguments["target"] += _name_event(y)
+            arguments["target"] += name_event(y)
 
         try:
             study = new(frame, task=task, **arguments)
@@ -317,7 +315,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         classes, codes = np.unique(y, return_inverse=True)
         if len(classes) < 2:
             raise UnusableInput(f"y: expected two classes or more, got {len(classes)} class")
-        levels = _name_classes(classes)
+        levels = name_classes(classes)
         level_by_row = np.array(levels, object)[codes]
         self._fit(X, level_by_row, sites, persons, "classification")
         self._set_classes(classes, levels)
@@ -366,7 +364,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         if not model.classes:
             raise UnusableInput("model: it has no classes: use FederatedRegressor.from_model")
         if classes is None:
-            classes = _parse_labels(model.classes)
+            classes = parse_labels(model.classes)
         labels = np.asarray(classes)
         has_label_per_class = len(labels) == len(model.classes)
         has_distinct_label_per_class = has_label_per_class and len(np.unique(labels)) == len(labels)
@@ -469,12 +467,6 @@ def _check_target(y: Any) -> NDArray[Any]:
     return np.asarray(y) if is_integer_or_boolean else values
 
 
-def _name_event(y: NDArray[Any]) -> str:
-    """Return "=LEVEL" for the event of two classes: by their names, or else the last, as in scikit-learn."""
-    levels = np.unique(y).tolist()
-    return f"={find_event(levels) or levels[1]}" if len(levels) == 2 else ""
-
-
 def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
     """Add `values` as a column, ignoring their index. Return its name: `role`, prefixed if an input has that name."""
     name = role
@@ -483,30 +475,3 @@ def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
         name = f"row {name}"
     frame[name] = np.asarray(values).reshape(len(frame))
     return name
-
-
-def _name_classes(classes: NDArray[Any]) -> list[str]:
-    """Return the category name under which each class label is written to the study's table.
-
-    Normally that is the label's text. If the table reader would take some labels as missing, or merge them as it does
-    "yes" and "true", the names are "class 0", "class 1" and so on.
-    """
-    texts = [str(label) for label in classes]
-    keys = {level_key(text) for text in texts} - {""}  # a label that is read as missing has the empty key
-    stay_distinct = len(keys) == len(texts)
-    plain_label = r"[\w -]+"  # letters, digits, underscores, spaces and hyphens
-    is_plain = stay_distinct and all(re.fullmatch(plain_label, text) for text in texts)
-    looks_boolean = "yes" in keys or "true" in keys or keys.issubset(BOOLEAN_BY_SPELLING)
-    # Spellings of a Boolean are never merged in a column with only two levels.
-    may_have_synonyms = len(texts) != 2 and looks_boolean
-    if is_plain and not may_have_synonyms:
-        return texts
-    return [f"class {index}" for index in range(len(texts))]
-
-
-def _parse_labels(levels: Sequence[str]) -> list[Any]:
-    if all(re.fullmatch(r"0|-?[1-9]\d*", level) for level in levels):
-        return [int(level) for level in levels]
-    if {level.lower() for level in levels} == {"false", "true"}:
-        return [level.lower() == "true" for level in levels]
-    return list(levels)
