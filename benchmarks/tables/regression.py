@@ -155,7 +155,8 @@ def total_noise(epsilon: float, masked: bool, clients: int = CLIENTS) -> float:
 
 def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
     """Return the test concordance of the models that `fedbucket new` proposes for a folder of sites."""
-    from fedbucket.table_models.regression.planning.proposal import RegressionRequest, propose_regression
+    from fedbucket.table_models.regression.planning.from_files import propose_regression
+    from fedbucket.table_models.regression.planning.proposal import RegressionRequest
     from fedbucket.tables.schema.sites import Sites
 
     files = sorted(folder.glob("site-*.csv"))

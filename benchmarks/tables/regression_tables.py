@@ -13,7 +13,8 @@ import numpy as np
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
 from fedbucket.table_models.regression.design import Design
-from fedbucket.table_models.regression.planning.proposal import RegressionRequest, propose_regression, with_site_effects
+from fedbucket.table_models.regression.planning.from_files import propose_regression
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest, with_site_effects
 from fedbucket.tables.rows.columns import Columns, read_split
 from fedbucket.tables.schema.sites import Sites
 

@@ -8,7 +8,8 @@ import pytest
 
 from benchmarks.tables.regression import fit_sites, total_noise
 from fedbucket.table_models.regression.output.notes import list_warnings
-from fedbucket.table_models.regression.planning.proposal import RegressionRequest, propose_regression
+from fedbucket.table_models.regression.planning.from_files import propose_regression
+from fedbucket.table_models.regression.planning.proposal import RegressionRequest
 from fedbucket.table_models.regression.table_model import RegressionTableModel
 from fedbucket.tables.rows.columns import read_split
 from fedbucket.tables.schema.sites import Sites
