@@ -33,6 +33,7 @@ from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from fedbucket.protocol.level import Level, read_level
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.scales import UNFITTABLE, ScaleSearch, StandardizeTensors, Status, list_scaling_layers
+from fedbucket.protocol.settings import ClientEntry
 from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
@@ -74,13 +75,8 @@ def take_step(
     declared = mechanism.entry.examples
     columns, frames = read_examples(examples)
     num_examples = count_examples(columns, declared)
-    has_far_fewer = not mechanism.entry.fits(num_examples)  # `count_examples` has already refused too many
-    if assignment.is_first and has_far_fewer:  # warn only in this client's first round
-        notice = Notice("data-doubt", f"{declared} examples are declared, but there are only {num_examples}")
-        log.warning("%s", notice.line)
-    likely_inputs = [column for column in columns.values() if column.size > len(column)]  # a target is one number
-    if assignment.is_first and has_large_inputs(likely_inputs):
-        log.warning("%s", Notice("data-doubt", LARGE_INPUTS).line)
+    if assignment.is_first:
+        _warn_of_examples(columns, num_examples, mechanism.entry)
 
     require_template_shapes(like, weights)
     trained = list_trained(settings, weights)
@@ -102,10 +98,7 @@ def take_step(
     with probe.watch(function, weights, columns):
         total = sum_clipped(function, weights, columns, slots, clipping.norm, uniforms, tally, centres)
 
-    # Cut the flat sum into one part per tensor.
-    ends = np.cumsum([weights[name].size for name in trained])
-    parts = np.split(total, ends[:-1])
-    sums: Arrays = {name: part.reshape(weights[name].shape) for name, part in zip(trained, parts, strict=True)}
+    sums = _split_sum(total, {name: weights[name] for name in trained})
     if tally is not None:
         sums[TALLY] = tally
     if centres is not None:  # the layers' inputs are hidden in the script, so only other sites can move the centres
@@ -113,6 +106,23 @@ def take_step(
     rate = settings.train.learning_rate / (sampling_probability * declared)
     step = build_step(Disposable(sums), clipping, rate, len(slots))
     return Learned(Disposable(step), tied=tied)
+
+
+def _split_sum(total: NDArray[np.float64], trained: Arrays) -> Arrays:
+    """Cut the flat sum into one part per trained tensor."""
+    ends = np.cumsum([weight.size for weight in trained.values()])
+    parts = np.split(total, ends[:-1])
+    return {name: part.reshape(trained[name].shape) for name, part in zip(trained, parts, strict=True)}
+
+
+def _warn_of_examples(columns: Arrays, num_examples: int, entry: ClientEntry) -> None:
+    has_far_fewer = not entry.fits(num_examples)  # `count_examples` has already refused too many
+    if has_far_fewer:
+        notice = Notice("data-doubt", f"{entry.examples} examples are declared, but there are only {num_examples}")
+        log.warning("%s", notice.line)
+    likely_inputs = [column for column in columns.values() if column.size > len(column)]  # a target is one number
+    if has_large_inputs(likely_inputs):
+        log.warning("%s", Notice("data-doubt", LARGE_INPUTS).line)
 
 
 def _warn_of_empty_rounds(assignment: Assignment) -> None:

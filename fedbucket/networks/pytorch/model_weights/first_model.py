@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from numpy.typing import NDArray
+from torch import Tensor
 from torch.nn import Linear, Module
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
@@ -94,11 +95,7 @@ def initial_model(
         metadata[BASE] = digest_of(base)
 
     if load is not None:
-        checksums = {name: checksum_of(tensor) for name, tensor in base.items()}
-        load(module)
-        loaded_base = list_frozen(module)
-        changed_names = [name for name in base if checksum_of(loaded_base[name]) != checksums[name]]
-        require_unchanged_base(task.path, changed_names)
+        _load_keeping_base(task, module, load, base)
     if given is not None:
         load_given_weights(module, given, task.path, base)
 
@@ -114,12 +111,26 @@ def initial_model(
     require_finite_weights(module)
 
     weights = _list_published_weights(module, omitted_names)
-    # List the tensors that gradients do not train, such as running statistics. A server optimizer only averages them.
-    parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
-    buffers = list_floating(module).keys() - parameter_names - omitted_names
-    buffers |= list_declared_untrained(settings, weights)
+    buffers = _list_buffers(module, omitted_names) | list_declared_untrained(settings, weights)
     metadata |= make_buffer_metadata(settings, buffers)
     return layout.dump(weights, _plan_training(task, module, settings, weights, metadata))
+
+
+def _load_keeping_base(
+    task: Task, module: Module, load: Callable[[Module], object], base: Mapping[str, Tensor]
+) -> None:
+    """Load the initial weights, and refuse them if they change the frozen base."""
+    checksums = {name: checksum_of(tensor) for name, tensor in base.items()}
+    load(module)
+    loaded_base = list_frozen(module)
+    changed_names = [name for name in base if checksum_of(loaded_base[name]) != checksums[name]]
+    require_unchanged_base(task.path, changed_names)
+
+
+def _list_buffers(module: Module, omitted_names: set[str]) -> set[str]:
+    """List the tensors that gradients do not train, such as running statistics, which the parent only averages."""
+    parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
+    return list_floating(module).keys() - parameter_names - omitted_names
 
 
 def _list_published_weights(module: Module, omitted_names: set[str]) -> dict[str, NDArray[Any]]:

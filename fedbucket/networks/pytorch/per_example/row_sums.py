@@ -124,17 +124,7 @@ class LazyClippedGradients:
         self.error = None
         for work in rows.plan_work(slots, is_vectorised, progress["slots"], chooser.choose_gpu_batch):
             for layout, inputs, targets, pass_slots in work.passes:
-                kind = (layout, len(pass_slots), all_slots)  # `clip_norm` depends on `all_slots`
-                if kind not in self._by_shape:
-                    self._by_shape[kind] = ClippedGradients(
-                        self._model,
-                        self._loss,
-                        clip_norm,
-                        max(rows.block, len(pass_slots)),
-                        in_float64=rows.shares_passes,
-                        observer=self.observer,
-                    )
-                vectorised = self._by_shape[kind]
+                vectorised = self._find_vectorised(rows, layout, len(pass_slots), all_slots, clip_norm)
                 try:
                     progress["non_finite"] += vectorised.add_to(sums, inputs, targets, pass_slots, state=general.state)
                 except UnsupportedModel, MemoryError:
@@ -153,6 +143,22 @@ class LazyClippedGradients:
                 partial(snapshot, checkpointed, optimizer=None, progress=progress | {"slots": work.done})
             )
         return int(progress["non_finite"])
+
+    def _find_vectorised(
+        self, rows: LazyRows, layout: Hashable, pass_size: int, all_slots: int, clip_norm: float
+    ) -> ClippedGradients:
+        """Return the vectorised sum for passes of one layout and size. It is built on first use."""
+        kind = (layout, pass_size, all_slots)  # `clip_norm` depends on `all_slots`
+        if kind not in self._by_shape:
+            self._by_shape[kind] = ClippedGradients(
+                self._model,
+                self._loss,
+                clip_norm,
+                max(rows.block, pass_size),
+                in_float64=rows.shares_passes,
+                observer=self.observer,
+            )
+        return self._by_shape[kind]
 
 
 def choose_paths(general: GeneralPath, own_model: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
