@@ -57,14 +57,7 @@ def propose_regression(
         event_level: the level of the target that counts as the event.
         time_unit: the unit of the time column, if the user names it.
     """
-    event_column = None
-    if request.event:  # such as "died=yes"
-        event_column, _ = split_level(request.event, sites.names)
-    for field, name in {"time": request.time, "event": event_column, "exposure": request.exposure}.items():
-        if name and name not in sites.names:
-            columns = ", ".join(sites.names[:_MAX_LISTED_COLUMNS])
-            raise RequestError(field, f"expected a column of every table, got {name!r}: {columns}")
-
+    event_column = _find_event_column(sites, request)
     levels = None
     is_grid_given = bool(request.grid)
     if request.time and event_column:
@@ -105,6 +98,18 @@ def propose_regression(
         rare_levels={name: rare for name, rare in proposal.rare_levels.items() if name in table.columns},
         doubtful=merge_doubts(schema_doubts, regression_doubts),
     )
+
+
+def _find_event_column(sites: Sites, request: RegressionSpecification) -> str | None:
+    """Return a survival model's event column. Raise RequestError if a file lacks it, the time or the exposure."""
+    event_column = None
+    if request.event:  # such as "died=yes"
+        event_column, _ = split_level(request.event, sites.names)
+    for field, name in {"time": request.time, "event": event_column, "exposure": request.exposure}.items():
+        if name and name not in sites.names:
+            columns = ", ".join(sites.names[:_MAX_LISTED_COLUMNS])
+            raise RequestError(field, f"expected a column of every table, got {name!r}: {columns}")
+    return event_column
 
 
 def _list_required_categories(sites: Sites, request: RegressionSpecification) -> list[str]:
