@@ -102,10 +102,7 @@ def run_federation(
     if not baselines:
         folder = replace(folder, local=folder.local.model_copy(update={"baselines": False}))
     settings = folder.settings
-    if settings.is_external:
-        folder.kind.load_task()  # there is no task, so this raises an error that names the commands to use instead
-    if tasks is None:
-        require_identical_task_copies({client: folder.task_path(client) for client in settings.roster})
+    _require_tasks(folder, tasks)
 
     if out is None:
         out = choose_run_path(settings.name, changes or {})
@@ -121,17 +118,7 @@ def run_federation(
             progress.note(f"{run.path} holds a finished emulated run: scoring its model")
             return emulated, score_run(unscored, emulated, progress, announce=announce, report=report)
 
-    has_started = bool(read_rounds(run.rounds))
-    _require_usable_folder(run, has_started)
-    require_distinct_levels(run.parent, settings, folder.clients)  # `predict` would keep apart what sites have merged
-    run.create()
-
-    with _sharing_accountant_cache(run):
-        _print_launch_notes(folder, run, progress, has_started=has_started, is_charged=charge_ledgers)
-    live_page = None
-    if not simulate and not run.summary.exists():
-        live_page = f"live page: {shell.join(['fedbucket', 'watch', os.path.relpath(run.path), '--web'])}"
-
+    live_page = _launch(folder, run, progress, is_charged=charge_ledgers)
     faults = None if chaos is None else Chaos(chaos)
     queue: Queue[ObjectCreated] = Queue(faults)
     with (
@@ -150,6 +137,28 @@ def run_federation(
         summary = write_results(folder, run, executor, progress, extra_fields, announce, report=report)
         _remove_working_files(run, settings)  # last, because the baselines still read the cached embeddings
         return run, summary
+
+
+def _require_tasks(folder: FederationFolder, tasks: Functions | None) -> None:
+    if folder.settings.is_external:
+        folder.kind.load_task()  # there is no task, so this raises an error that names the commands to use instead
+    if tasks is None:
+        require_identical_task_copies({client: folder.task_path(client) for client in folder.settings.roster})
+
+
+def _launch(folder: FederationFolder, run: RunFolder, progress: Progress, *, is_charged: bool) -> str | None:
+    """Create the run's folder and print the launch notes. Return the note on the live page, if the run has one."""
+    has_started = bool(read_rounds(run.rounds))
+    _require_usable_folder(run, has_started)
+    # `predict` would keep apart what sites have merged.
+    require_distinct_levels(run.parent, folder.settings, folder.clients)
+    run.create()
+
+    with _sharing_accountant_cache(run):
+        _print_launch_notes(folder, run, progress, has_started=has_started, is_charged=is_charged)
+    if not run.is_lasting or run.summary.exists():
+        return None
+    return f"live page: {shell.join(['fedbucket', 'watch', os.path.relpath(run.path), '--web'])}"
 
 
 def _choose_run_folder(folder: FederationFolder, path: Path, *, simulate: bool, charge_ledgers: bool) -> RunFolder:

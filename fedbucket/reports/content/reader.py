@@ -49,17 +49,9 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
     """
     run = read(summary, rounds)
     settings = read_settings(summary)
-    if settings is None:
-        findings = StudyResult("Federated model")
-    else:
-        findings = _read_model_findings(settings, summary, is_fitted=not run.is_unfitted)
-    if not run.finished:  # further rounds will follow
-        findings = replace(findings, notices=tuple(note for note in findings.notices if note.code != "not-converged"))
+    findings = _read_run_findings(run, settings, summary)
     comparison = _mark_exact_answer(run, present_comparison(run, summary))
-    has_two_answers = findings.answer and comparison.answer
-    is_finished_local_run = run.finished and run.by_client  # only a local run's comparison fills `by_client`
-    # `evaluation` holds the scores that a table study's own rounds measured on held-out rows.
-    if is_finished_local_run and has_two_answers and parse_run_summary(summary).evaluation:
+    if _has_second_answer(run, summary, findings, comparison):
         findings = _demote_unscored_answer(findings)
     privacy = _qualify_guarantee(state_privacy(run.privacy, settings), findings.notices)
     clipped_columns = kind_of(settings).list_clipped_columns() if settings and not lacks_result(run) else []
@@ -103,6 +95,26 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         return result
     interim = Notice("unfinished", f"{ending(run)}.", "These figures will change, and are not for publication.")
     return replace(result, notices=(interim, *result.notices))
+
+
+def _read_run_findings(run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]) -> StudyResult:
+    if settings is None:
+        return StudyResult("Federated model")
+    findings = _read_model_findings(settings, summary, is_fitted=not run.is_unfitted)
+    if run.finished:
+        return findings
+    # Further rounds will follow.
+    return replace(findings, notices=tuple(note for note in findings.notices if note.code != "not-converged"))
+
+
+def _has_second_answer(
+    run: RunFacts, summary: Mapping[str, Any], findings: StudyResult, comparison: StudyResult
+) -> bool:
+    """Return whether both a table study's own evaluation and a finished local run's comparison give an answer."""
+    has_two_answers = findings.answer and comparison.answer
+    is_finished_local_run = run.finished and run.by_client  # only a local run's comparison fills `by_client`
+    # `evaluation` holds the scores that a table study's own rounds measured on held-out rows.
+    return bool(is_finished_local_run and has_two_answers and parse_run_summary(summary).evaluation)
 
 
 def read_settings(summary: Mapping[str, Any]) -> FederationSettings | None:

@@ -99,13 +99,7 @@ def command(
             scratch_setting = read_client(client_file).scratch if client_file else None
             scratch = stack.enter_context(private_scratch(scratch_setting))
 
-            if client_file is not None:
-                table_model = _adapt_to_site(table_model, client_file)
-            if encoder is not None:
-                table_model = table_model.with_encoder(encoder)
-            if horizon is not None:
-                baseline_rows = _find_baseline_hazard_rows(table_model, client_file, study, scratch)
-                table_model = table_model.at_horizon(horizon, baseline_rows)
+            table_model = _apply_options(table_model, client_file, encoder, horizon, scratch)
             # A [file] section is applied only if --client names it. Warn of one that is ignored.
             read_for_study = partial(read_client_for, federation=study)
             unapplied = list_unapplied(model, client, table_model.table, read_for_study)
@@ -133,6 +127,20 @@ def command(
         if out is None:
             _print_file(scratch / "predictions")
         _report(table_model, check, out)
+
+
+def _apply_options(
+    model: TableModel, client_file: Path | None, encoder: Path | None, horizon: float | None, scratch: Path
+) -> TableModel:
+    """Return the model for the site, the encoder and the horizon that the options name."""
+    study = model.federation
+    if client_file is not None:
+        model = _adapt_to_site(model, client_file)
+    if encoder is not None:
+        model = model.with_encoder(encoder)
+    if horizon is not None:
+        model = model.at_horizon(horizon, _find_baseline_hazard_rows(model, client_file, study, scratch))
+    return model
 
 
 def _report_format(completion: Completion) -> None:
