@@ -45,7 +45,8 @@ def warn_of_similar_examples(datasets: Mapping[str, Dataset[Any] | None]) -> lis
         f"Neighbouring {series(names)} examples are far more alike than random pairs, as one person's visits are.",
         "If persons have several examples, the baselines and personalising overfit, and intervals are too narrow. This "
         "check misses shuffled rows.",
-        "Make one example of each person's rows, join them in `collate`, and hold out whole persons.",
+        "Make one example of each person's rows, join them in `collate`, and hold out whole persons. If each person "
+        "has one row and the rows are only sorted, ignore this warning.",
     )
     return [notice]
 
