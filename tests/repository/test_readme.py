@@ -45,7 +45,7 @@ def test_the_model_is_rehearsed_and_then_trained_by_three_sites(tmp_path):
     shortened = (REHEARSAL + CREATION).replace("epsilon=4", "epsilon=4, rounds=16, self_tuning=True")
     (tmp_path / "rehearse.py").write_text(shortened, encoding="utf-8")
     output = run_shell("python rehearse.py", tmp_path)
-    shown = README.partition(REHEARSAL)[2].split("```")[2].removeprefix("text")
+    shown = README.partition(REHEARSAL)[2].split("```")[2].removeprefix("text").replace("…", "")
     for part in shown.splitlines():
         assert without_figures(part) in without_figures(output)
 
