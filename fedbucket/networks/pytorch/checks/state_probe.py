@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
+from torch.backends import cudnn
 from torch.nn import Module
 from torch.utils.data import Dataset
 
@@ -101,10 +102,13 @@ def _sketch_in_other_mode(task: Task, module: Module, own_model: OwnModel, rows:
         return []
     modes = {layer: layer.training for layer in module.modules()}
     other_mode = not module.training
+    uses_cudnn = cudnn.enabled
     try:
+        cudnn.enabled = False  # it cannot differentiate a recurrent layer in evaluation mode
         for layer in modes:
             layer.training = other_mode
         return _sketch_at_initial_weights(task, module, own_model, rows)
     finally:
+        cudnn.enabled = uses_cudnn
         for layer, mode in modes.items():
             layer.training = mode
