@@ -3,16 +3,9 @@
 from collections.abc import Sequence
 
 from fedbucket.protocol.settings import Table
-from fedbucket.protocol.settings.tables.regression import (
-    AUTO,
-)
-from fedbucket.table_models.regression.planning import (
-    time_grid,
-)
-from fedbucket.table_models.regression.planning.specification import (
-    RegressionSpecification,
-    change_section,
-)
+from fedbucket.protocol.settings.tables.regression import AUTO
+from fedbucket.table_models.regression.planning import time_grid
+from fedbucket.table_models.regression.planning.specification import RegressionSpecification, change_section
 
 
 def propose_site_effects(table: Table, request: RegressionSpecification) -> Table:
